@@ -1,0 +1,95 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# The cluster directory and the membership, for scripts/bootstrap-cluster.
+#
+# DIR/bootstrap has one file per record:
+#   mode                     `local` or `ssh`; also shows that this script manages the cluster
+#   options                  the creation options
+#   binary, ssh, remote-dir  QUORATE_BINARY, QUORATE_SSH and REMOTE_DIR
+#   login-HOST               the ssh destination of a host
+#   unfounded, zones         the remaining steps of the creation
+#   rollout                  the nodes that an unfinished --restart has touched, in order
+
+readonly records=$dir/bootstrap
+
+recorded() { cat "$records/$1" 2>/dev/null || true; }
+record() { printf '%s\n' "$2" >"$records/.new" && mv "$records/.new" "$records/$1"; }
+
+cluster_exists() { [ -e "$dir/layout.json" ]; }
+is_remote() { [ "$mode" = ssh ]; }
+
+# Sets `mode`, `remote_dir`, `ssh_command` and `binary`, for an existing or a new cluster.
+load_records() {
+    local ssh=${QUORATE_SSH:-}
+    cluster_id=
+    if cluster_exists; then
+        mode=$(recorded mode)
+        [ -n "$mode" ] || die "the cluster in $dir is not managed by this script." \
+            "Start its nodes with: quorate server --config FILE"
+        remote_dir=$(recorded remote-dir)
+        ! is_remote || [ "${REMOTE_DIR:-$remote_dir}" = "$remote_dir" ] ||
+            die "REMOTE_DIR is '$REMOTE_DIR', but the cluster was created in '$remote_dir'." \
+                "Unset REMOTE_DIR."
+        ssh=${ssh:-$(recorded ssh)}
+        binary=${binary:-$(recorded binary)}
+    elif [[ $action = up && -n $may_create ]]; then
+        mode=local
+        [ -z "$hosts" ] || mode=ssh
+        remote_dir=${REMOTE_DIR:-quorate}
+    else
+        die "no cluster found in $dir." "To create one, specify --nodes or --hosts. See --help."
+    fi
+    read -ra ssh_command <<<"${ssh:-ssh -o BatchMode=yes -o ConnectTimeout=10}"
+}
+
+# Excludes other commands until this script exits. The lock is on file descriptor 9.
+lock_cluster() {
+    exec 9>"$records/lock"
+    flock --wait 5 9 || die "another bootstrap-cluster command is running in $dir."
+}
+
+open_cluster() {
+    cluster_id=$(sed -n 's/.*"cluster": *"\([0-9a-f]*\)".*/\1/p' "$dir/layout.json")
+    [ -n "$cluster_id" ] || die "no cluster id found in $dir/layout.json."
+    refresh
+}
+
+# Updates client.toml, and loads `all`, the names of all nodes, and the other columns by name.
+declare -A state responds address region_of zone weight config
+# shellcheck disable=SC2120
+refresh() {
+    local table node columns
+    table=$("$quorate" cluster refresh "${client[@]}" "$@")
+    all=()
+    while read -r node columns; do
+        all+=("$node")
+        read -r "state[$node]" "responds[$node]" "address[$node]" "region_of[$node]" \
+            "zone[$node]" "weight[$node]" "config[$node]" <<<"$columns"
+    done < <(tail -n +2 <<<"$table")
+}
+
+host_of() { tr -d '[]' <<<"${address[$1]%:*}"; }
+port_of() { echo "${address[$1]##*:}"; }
+
+# contains WORD WORD…: whether the first word is among the others.
+contains() { [[ " ${*:2} " = *" $1 "* ]]; }
+
+# Waits for a layout change in progress, such as that of an interrupted command.
+await_layout() {
+    local progress
+    progress=$("$quorate" cluster progress "${client[@]}" -o json)
+    [[ $progress != *'"stage":"done"'* ]] || return 0
+    say "Waiting for the layout change in progress"
+    note "If a lost node blocks it, see: quorate cluster declare-dead --help"
+    "$quorate" cluster progress "${client[@]}" --follow
+}
+
+# Shows the plan for these options of `quorate cluster plan`, with its warnings, and applies it.
+apply() {
+    local version
+    say "Changing the layout"
+    "$quorate" cluster plan "${client[@]}" "$@" 2>&1 | sed '/^To apply, run/d' || return
+    version=$("$quorate" cluster plan "${client[@]}" "$@" -o json | tr -d ' \n' |
+        sed -n 's/.*"version":\([0-9]*\).*/\1/p') || return
+    "$quorate" cluster apply "${client[@]}" "$@" --version "$version" --follow \
+        ${accept_loss:+--accept-loss}
+}

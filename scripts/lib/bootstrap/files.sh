@@ -1,0 +1,134 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# Deploys a node's binary, configuration and keys, for scripts/bootstrap-cluster. The files are
+# copied to REMOTE_DIR/.staged and validated there, and only then renamed into place.
+
+readonly bundle=$records/bundle
+
+# setting KEY CONFIG: prints the values of a key in a configuration file, without quotes.
+setting() {
+    local value="\"([^\"]*)\"|'([^']*)'|([[:alnum:]]+)"
+    sed -n -E "s/^\s*$1\s*=\s*($value).*/\2\3\4/p" "$dir/$2"
+}
+
+# Whether DIR provides this file. Absolute paths and paths outside DIR are left to the host.
+is_deployable() { [[ $1 != /* && /$1 != */../* && -f $dir/$1 ]]; }
+
+# bundle_file PATH [SOURCE]: adds a file to the bundle, and appends it to `bundled`.
+bundle_file() {
+    local source=$dir/${2:-$1} ca_key
+    if ! is_deployable "${2:-$1}" || contains "$1" "${bundled[@]}"; then return 0; fi
+    ca_key=$(sed -n '/BEGIN.*PRIVATE KEY/ { n; p; q; }' "$dir/ca/ca.key" 2>/dev/null) || true
+    [ -z "$ca_key" ] || ! grep -qFf <(echo "$ca_key") "$source" ||
+        die "$source contains the CA key, which is never copied to a host." "Use another key."
+    mkdir -p "$(dirname "$bundle/$1")"
+    cp -p "$source" "$bundle/$1"
+    bundled+=("$1")
+}
+
+# Prints when the certificate on standard input became valid, in seconds since the epoch.
+issue_time() {
+    local line
+    line=$(openssl x509 -noout -startdate) && date -d "${line#*=}" +%s
+}
+
+# bundle_certificate NODE CERTIFICATE KEY: adds both, unless the host's certificate may be newer.
+bundle_certificate() {
+    local installed local_time host_time
+    is_deployable "$2" || return 0
+    # shellcheck disable=SC2016
+    installed=$(on "$1" sh -c '[ ! -e "$1" ] || [ ! -e "$2" ] || cat "$1"' read "$2" "$3")
+    [ "$installed" != "$(cat "$dir/$2")" ] || return 0
+    if [ -n "$installed" ]; then
+        has openssl || die "openssl is required to compare certificates." "Install it."
+        local_time=$(issue_time <"$dir/$2") || die "invalid certificate: $dir/$2"
+        host_time=$(issue_time <<<"$installed") || host_time=0
+        if [ "$local_time" -le "$host_time" ]; then
+            note "$1: keeping the host's $2, because the local one is not newer"
+            return 0
+        fi
+    fi
+    # The key goes first: if only it is installed, the next attempt still replaces both.
+    bundle_file "$3"
+    bundle_file "$2"
+}
+
+# bundle_certificates NODE CERTIFICATE_SETTING KEY_SETTING
+bundle_certificates() {
+    local certificates keys index
+    mapfile -t certificates < <(setting "$2" "${config[$1]}")
+    mapfile -t keys < <(setting "$3" "${config[$1]}")
+    for index in "${!certificates[@]}"; do
+        bundle_certificate "$1" "${certificates[index]}" "${keys[index]:-}"
+    done
+}
+
+# Collects the files that the node's configuration refers to.
+make_bundle() {
+    local file=${config[$1]} key path paths text
+    rm -rf "$bundle"
+    mkdir -m 700 "$bundle"
+    bundled=()
+    # The copies of ca.pem in the node directories of DIR are stale after a CA rotation.
+    mapfile -t paths < <(setting ca "$file")
+    for path in "${paths[@]}"; do
+        ! is_deployable "$path" || bundle_file "$path" ca/ca.pem
+    done
+    mapfile -t paths < <(for key in layout node secret backup_key; do setting $key "$file"; done)
+    for path in "${paths[@]}" backup.key; do bundle_file "$path"; done
+    bundle_certificates "$1" certificate key
+    bundle_certificates "$1" http_certificate http_key
+
+    # A copy of the configuration that refers to the staged files, and otherwise to the host's.
+    text=$(cat "$dir/$file")
+    for path in "${bundled[@]}"; do
+        text=${text//"\"$path\""/"\".staged/$path\""}
+        text=${text//"'$path'"/"'.staged/$path'"}
+    done
+    printf '%s\n' "$text" >"$bundle/.staged.toml"
+    bundle_file "$file"
+}
+
+readonly unpack='
+    umask 077
+    rm -rf .staged && mkdir .staged && tar -C .staged -xof - && mv .staged/.staged.toml .'
+
+# Renames the files, because a running node may be reading or executing them.
+# shellcheck disable=SC2016
+readonly install='
+    umask 077
+    for file; do
+        mkdir -p "$(dirname "$file")" && mv -f ".staged/$file" "$file" || exit 1
+    done
+    rm -rf .staged .staged.toml'
+
+# Validates the node's files on its host, and installs them. Does not touch its process or data.
+deploy_node() {
+    local login path bundled installed program=./quorate
+    local failure=("invalid configuration or binary for $1; see the error above."
+        "$1 was not changed. Correct ${config[$1]} or QUORATE_BINARY, and repeat the command.")
+    if ! is_remote; then
+        while read -r path; do
+            is_deployable "$path" && ! cmp -s "$dir/ca/ca.pem" "$dir/$path" || continue
+            cp "$dir/ca/ca.pem" "$dir/$path.new"
+            mv "$dir/$path.new" "$dir/$path"
+        done < <(setting ca "${config[$1]}")
+        on "$1" "$quorate" server --config "${config[$1]}" --check-config >/dev/null ||
+            die "${failure[@]}"
+        return 0
+    fi
+    login=$(login_of "$(host_of "$1")")
+    note "$1: copying to $login"
+    reach "$login"
+    make_bundle "$1"
+    tar -C "$bundle" -cf - . | on "$1" sh -c "$unpack"
+    rm -r "$bundle"
+    installed=$(on "$1" sh -c '[ ! -e quorate ] || cksum <quorate')
+    if [ "$installed" != "$(cksum <"$quorate")" ]; then
+        on "$1" sh -c 'cat >.staged/quorate && chmod 755 .staged/quorate' <"$quorate"
+        bundled+=(quorate)
+        program=.staged/quorate
+    fi
+    on "$1" "$program" server --config .staged.toml --check-config >/dev/null ||
+        die "${failure[@]}"
+    on "$1" sh -c "$install" install "${bundled[@]}"
+}

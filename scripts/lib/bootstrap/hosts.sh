@@ -1,0 +1,132 @@
+# shellcheck shell=bash disable=SC2034,SC2154
+# Commands and processes on the hosts, for scripts/bootstrap-cluster.
+
+# Quotes arguments for any shell. `printf %q` works only for bash, which a host may not use.
+quoted() {
+    local argument
+    for argument; do printf "'%s' " "${argument//\'/\'\\\'\'}"; done
+}
+
+# Separates a command's output from what the login scripts print before it.
+readonly output_marker=--quorate-output--
+
+# Precedes every remote command. Enters the directory $1, unless it has a node of another cluster
+# than $2. In that case the host is as unusable as an unreachable one, so the exit code is ssh's.
+# shellcheck disable=SC2016
+readonly enter='
+    cd "$1" 2>/dev/null || exit 1
+    for layout in */layout.json; do
+        [ ! -e "$layout" ] || grep -q "\"cluster\": *\"$2\"" "$layout" || {
+            echo "$PWD/${layout%/*} belongs to another cluster" >&2
+            exit 255
+        }
+    done
+    shift 2
+    exec "$@"'
+
+# over_ssh LOGIN COMMAND ARGUMENT…: runs a command in the home directory.
+over_ssh() {
+    "${ssh_command[@]}" "$1" "echo $output_marker; $(quoted "${@:2}")" 9>&- |
+        sed "0,/$output_marker\$/d"
+}
+
+in_remote_dir() { over_ssh "$1" sh -c "$enter" enter "$remote_dir" "$cluster_id" "${@:2}"; }
+
+# Prints the host of [USER@]HOST.
+host_in() { tr -d '[]' <<<"${1#*@}"; }
+
+login_of() {
+    local login
+    login=$(recorded "login-$1")
+    echo "${login:-$1}"
+}
+
+# on NODE COMMAND ARGUMENT…: runs a command on the node's host, in DIR here or in REMOTE_DIR there.
+on() {
+    if is_remote; then
+        in_remote_dir "$(login_of "$(host_of "$1")")" "${@:2}"
+    else
+        (cd "$dir" && "${@:2}" 9>&-)
+    fi
+}
+
+# Creates REMOTE_DIR for this login, and checks that no other cluster uses it.
+reach() {
+    over_ssh "$1" mkdir -p "$remote_dir" ||
+        die "failed to connect or write to $1 over ssh; see the error above." \
+            "Try: ${ssh_command[*]} $1 true"
+    in_remote_dir "$1" true || die "cannot use $remote_dir on $1; see the error above." \
+        "Clusters that share a host need different values for REMOTE_DIR and --base-port."
+}
+
+# require_free_port LOGIN PORT
+require_free_port() {
+    local pattern
+    pattern=$(printf '^ *[0-9]*: [0-9A-F]*:%04X ' "$2")
+    ! over_ssh "$1" grep -qs "$pattern" /proc/net/udp /proc/net/udp6 ||
+        die "port $2 is in use on $1." "Choose other ports with --base-port."
+}
+
+# Runs on a node's host. Prints the ids of the servers that use this configuration file, whoever
+# has started them.
+# shellcheck disable=SC2016
+readonly find_pids='
+    for file in $(grep -lsF -- "$1" /proc/[0-9]*/cmdline); do
+        process=${file%/cmdline}
+        path=$(tr "\0" "\n" 2>/dev/null <"$file" |
+            sed -n "/^server\$/,\$ { s/^--config=//p; /^--config\$/ { n; p; }; }")
+        case $path in /*) ;; *) path=$process/cwd/$path ;; esac
+        [ ! "$path" -ef "$1" ] || printf "%s " "${process#/proc/}"
+    done'
+
+# Sets `pid`, if a node runs. Fails with 255 if its host cannot be reached, as ssh does.
+find_node() {
+    local code=0
+    [ "${config[$1]}" != - ] || return 1
+    pid=$(on "$1" sh -c "$find_pids" find-pids "${config[$1]}" </dev/null) || code=$?
+    [ $code != 255 ] || { note "$1: host $(host_of "$1") is unavailable"; return 255; }
+    pid=${pid% }
+    [ -n "$pid" ]
+}
+
+# Starts the node in a new session, so that it continues after this script has ended.
+# shellcheck disable=SC2016
+readonly start='setsid "$2" server --config "$1" >>"${1%.toml}.log" 2>&1 </dev/null &'
+start_node() {
+    local what=$quorate other
+    for other in "${all[@]}"; do
+        [ "${state[$other]}" != removed ] || ! grep -qF "[nodes.$other]" "$dir/${config[$1]}" ||
+            die "removed node $other is still in ${config[$1]}." "Delete its table."
+    done
+    ! is_remote || what=./quorate
+    on "$1" sh -c "$start" start "${config[$1]}" "$what"
+}
+
+# Stops processes, with SIGKILL after ten seconds. Even then no acknowledged write is lost.
+# shellcheck disable=SC2016
+readonly end='
+    kill -TERM $1 2>/dev/null
+    waited=0
+    for pid in $1; do
+        while grep -qs . "/proc/$pid/cmdline"; do
+            [ $waited -lt 100 ] || kill -KILL "$pid" 2>/dev/null
+            [ $waited -lt 600 ] || { echo "timed out stopping pid $pid" >&2; exit 1; }
+            sleep 0.1
+            waited=$((waited + 1))
+        done
+    done'
+stop_process() { note "$1: stopping pid $2" && on "$1" sh -c "$end" end "$2"; }
+stop_node() { ! find_node "$1" || stop_process "$1" "$pid"; }
+
+await_node() {
+    local until=$((SECONDS + ready_timeout_s)) report
+    note "$1: waiting until it is ready"
+    until report=$("$quorate" ready "${client[@]}" --endpoint "${address[$1]}" --timeout 3s 2>&1)
+    do
+        # Fail early if the process has exited. An externally managed node has no known process.
+        if [ $SECONDS -ge $until ] || { [ "${responds[$1]}" != yes ] && ! find_node "$1"; }; then
+            on "$1" tail -n 20 "${config[$1]%.toml}.log" >&2 || true
+            die "$1 did not become ready; see the log above." "$report" "${@:2}"
+        fi
+    done
+}
