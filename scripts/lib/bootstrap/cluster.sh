@@ -14,6 +14,25 @@ readonly records=$dir/bootstrap
 recorded() { cat "$records/$1" 2>/dev/null || true; }
 record() { printf '%s\n' "$2" >"$records/.new" && mv "$records/.new" "$records/$1"; }
 
+readonly record_names='mode|options|binary|ssh|remote-dir|login-.+|unfounded|zones|rollout|\.new'
+
+# Rejects a DIR/bootstrap that this script has not created. The script creates the lock file first.
+require_own_records() {
+    local names
+    [ -e "$records" ] || return 0
+    names=$(ls -A "$records/")
+    [ -n "$names" ] || return 0
+    [ -f "$records/lock" ] && ! grep -qvxE "lock|$record_names" <<<"$names" ||
+        die "$records contains unrelated files." "Use another directory."
+}
+
+delete_records() {
+    local file
+    for file in "$records"/{*,.new}; do
+        [[ ! ${file##*/} =~ ^($record_names)$ ]] || rm -f "$file"
+    done
+}
+
 cluster_exists() { [ -e "$dir/layout.json" ]; }
 is_remote() { [ "$mode" = ssh ]; }
 

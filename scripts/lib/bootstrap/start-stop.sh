@@ -3,6 +3,7 @@
 
 make_cluster() {
     local count=${nodes:-3} args=() login names=()
+    require_own_records
     [ -z "$regions" ] || args+=(--regions "$regions")
     [ -z "$partitions" ] || args+=(--partitions "$partitions")
     if is_remote; then
@@ -23,7 +24,7 @@ make_cluster() {
     mkdir -p "$records"
     lock_cluster
     ! cluster_exists || die "another command has just created a cluster in $dir."
-    find "$records" -type f ! -name lock -delete
+    delete_records
     record mode "$mode"
     record options "$creation_options"
     record binary "$binary"
@@ -35,7 +36,11 @@ make_cluster() {
     ! is_remote || record unfounded ''
     [ -z "$zones" ] || record zones "$zones"
     "$quorate" init "$dir" "${args[@]}" -o json >/dev/null || {
-        cluster_exists || rm -r "$records"
+        if ! cluster_exists; then
+            delete_records
+            rm "$records/lock"
+            rmdir "$records"
+        fi
         exit 1
     }
 }
