@@ -36,10 +36,12 @@ restart_node() {
 
 needs_restart() { [ "${state[$1]}" = member ] && ! contains "${config[$1]}" "${restarted[@]}"; }
 
-all_members_respond() {
+other_members_are_ready() {
     local node
     for node in "${all[@]}"; do
-        [[ ${state[$node]} != member || ${responds[$node]} = yes ]] || return 1
+        [[ $node != "$1" && ${state[$node]} = member ]] || continue
+        "$quorate" ready "${client[@]}" --endpoint "${address[$node]}" --timeout 3s &>/dev/null ||
+            return 1
     done
 }
 
@@ -52,10 +54,10 @@ recover_rollout() {
     for node in "${touched[@]}"; do
         if needs_restart "$node" && [ "${responds[$node]}" != yes ]; then restart_node "$node"; fi
     done
-    # The last node may respond and still be faulty. Stop it only if all others are up.
+    # The last node may respond and still be faulty. Stop it only if all others are ready.
     node=${touched[-1]}
     refresh
-    if needs_restart "$node" && all_members_respond; then restart_node "$node"; fi
+    if needs_restart "$node" && other_members_are_ready "$node"; then restart_node "$node"; fi
 }
 
 restart() {

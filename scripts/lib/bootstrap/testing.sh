@@ -19,10 +19,12 @@ eventually() {
 }
 
 # write_wrapper FILE PROGRAM: writes a wrapper that can kill its caller's process group after a
-# step. It does so once for each distinct command line that matches INTERRUPT_AFTER.
+# step. It does so once for each distinct command line that matches INTERRUPT_AFTER. A command
+# line that matches FAIL_STEPS fails without being run.
 write_wrapper() {
     printf '#!/bin/bash\nprogram=%q\n' "$2" >"$1"
     cat >>"$1" <<'END'
+[[ -z $FAIL_STEPS || ! $* =~ $FAIL_STEPS ]] || exit 1
 [[ -n $INTERRUPT_AFTER && $1 != server && $* =~ $INTERRUPT_AFTER ]] || exec "$program" "$@"
 step=$INTERRUPTED_STEPS/$(cksum <<<"$*")
 [ ! -e "$step" ] || INTERRUPT_AFTER= exec "$program" "$@"
