@@ -219,6 +219,7 @@ await_new_node() {
 change() {
     local node new_nodes=() changes=()
     lock_cluster
+    require_created
     open_cluster
     check_arguments
     await_layout

@@ -35,6 +35,12 @@ delete_records() {
 
 cluster_exists() { [ -e "$dir/layout.json" ]; }
 is_remote() { [ "$mode" = ssh ]; }
+is_created() { [[ ! -e $records/unfounded && ! -e $records/zones ]]; }
+
+require_created() {
+    is_created || die "the creation of the cluster in $dir is unfinished." \
+        "Finish it with: scripts/bootstrap-cluster $(printf %q "$dir")"
+}
 
 # Sets `mode`, `remote_dir`, `ssh_command` and `binary`, for an existing or a new cluster.
 load_records() {

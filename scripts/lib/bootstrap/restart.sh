@@ -63,6 +63,7 @@ recover_rollout() {
 restart() {
     local node pid restarted=()
     lock_cluster
+    require_created
     open_cluster
     [ ! -e "$records/rollout" ] || recover_rollout
     if [ ${#restarted[@]} = 0 ]; then

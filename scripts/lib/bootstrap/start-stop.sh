@@ -104,6 +104,7 @@ assign_zones() {
 
 up() {
     local node started=() failed=() count=0 add_argument=HOST
+    local hint="If a node is permanently lost, use --replace NODE --dead."
     if cluster_exists; then
         [[ -z $creation_options || $creation_options = "$(recorded options)" ]] ||
             die "$dir already contains a cluster, created with:$(recorded options)" \
@@ -117,7 +118,10 @@ up() {
     [ ! -e "$records/unfounded" ] || rm -rf "$dir"/node-*/data
     open_cluster
     start_members
-    if [ -e "$records/unfounded" ] && [ ${#failed[@]} = 0 ]; then found_cluster; fi
+    if [ -e "$records/unfounded" ] && [ ${#failed[@]} = 0 ]; then
+        found_cluster
+        rm "$records/unfounded"
+    fi
     # The started nodes may know a later layout than this directory.
     while [ ${#started[@]} != "$count" ]; do
         count=${#started[@]}
@@ -129,11 +133,11 @@ up() {
         for node in "${started[@]}"; do [ "${state[$node]}" = member ] || stop_node "$node"; done
         start_members
     done
+    is_created || hint="Repeat the command, or run --stop and create a cluster in new directories."
     [ ${#failed[@]} = 0 ] ||
         die "failed to start ${failed[*]}: host unavailable, or configuration not found in $dir." \
-            "If a node is permanently lost, use --replace NODE --dead."
+            "$hint"
     for node in "${all[@]}"; do [ "${state[$node]}" != member ] || await_node "$node"; done
-    rm -f "$records/unfounded"
     [ ! -e "$records/zones" ] || assign_zones
     list_nodes
     say "Cluster ready in $SECONDS s"
