@@ -20,7 +20,7 @@ inherit_address() {
 
 # inherit_settings TEMPLATE NODE: copies the listeners and files, which `quorate enroll` omits.
 inherit_settings() {
-    local file=$dir/$2.toml heading='# Inherited by bootstrap-cluster' key value text unknown=()
+    local file=$dir/$2.toml heading='# Inherited by bootstrap-cluster' key value text
     ! grep -q "^$heading" "$file" || return 0
     text=$(sed '/^# Loopback only/d' "$file")$'\n\n'"$heading from ${config[$1]}."
     for key in http_listen admin_listen redis_listen http_certificate http_key http_insecure \
@@ -30,7 +30,8 @@ inherit_settings() {
         if [[ $key != *_listen ]]; then
             value=${value/#"$1/"/$2/}
         elif ! value=$(inherit_address "$1" "$2" "$value"); then
-            unknown+=("$key")
+            # Without the default of `quorate enroll`, require_listeners sees that it is missing.
+            text=$(sed "/^$key *=/d" <<<"$text")
             continue
         fi
         [ $key = http_insecure ] || value=\"$value\"
@@ -38,8 +39,18 @@ inherit_settings() {
     done
     printf '%s\n' "$text" >"$file.new"
     mv "$file.new" "$file"
-    [ ${#unknown[@]} = 0 ] || die "host-specific addresses in ${config[$1]}: ${unknown[*]}." \
-        "Set them in $file, and repeat the command."
+}
+
+# require_listeners TEMPLATE NODE: fails until the addresses that cannot be inherited are set.
+require_listeners() {
+    local key value missing=()
+    for key in http_listen admin_listen redis_listen; do
+        value=$(setting $key "${config[$1]}" | sed -n 1p)
+        inherit_address "$1" "$2" "$value" >/dev/null || [ -n "$(setting $key "$2.toml")" ] ||
+            missing+=("$key")
+    done
+    [ ${#missing[@]} = 0 ] || die "host-specific addresses in ${config[$1]}: ${missing[*]}." \
+        "Set them in $dir/$2.toml, and repeat the command."
 }
 
 # find_new_node STATE TARGET [OLD_NODE]: prints the node in this state that an earlier run of the
@@ -101,6 +112,7 @@ start_new_node() {
     ! find_node "$node" || return 0
     say "Starting $node at ${address[$node]}"
     inherit_settings "$1" "$node"
+    require_listeners "$1" "$node"
     deploy_node "$node"
     start_node "$node"
 }
