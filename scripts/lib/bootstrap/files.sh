@@ -101,19 +101,34 @@ readonly install='
     done
     rm -rf .staged .staged.toml'
 
+# Validates a local node's files with the current ca.pem, and only then installs it, because a
+# running node reloads it. The staged configuration has no .toml suffix, so it is not a node's.
+deploy_locally() {
+    local staged=${config[$1]}.staged text path stale=() code=0
+    text=$(cat "$dir/${config[$1]}") || return
+    while read -r path; do
+        is_deployable "$path" && ! cmp -s "$dir/ca/ca.pem" "$dir/$path" || continue
+        cp "$dir/ca/ca.pem" "$dir/$path.new" || return
+        text=${text//"\"$path\""/"\"$path.new\""}
+        text=${text//"'$path'"/"'$path.new'"}
+        stale+=("$dir/$path")
+    done < <(setting ca "${config[$1]}" | sort -u)
+    printf '%s\n' "$text" >"$dir/$staged" || return
+    on "$1" "$quorate" server --config "$staged" --check-config >/dev/null || code=$?
+    rm "$dir/$staged"
+    for path in "${stale[@]}"; do
+        if [ $code = 0 ]; then mv "$path.new" "$path" || return; else rm "$path.new"; fi
+    done
+    return $code
+}
+
 # Validates the node's files on its host, and installs them. Does not touch its process or data.
 deploy_node() {
-    local login path bundled installed program=./quorate
+    local login bundled installed program=./quorate
     local failure=("invalid configuration or binary for $1; see the error above."
         "$1 was not changed. Correct ${config[$1]} or QUORATE_BINARY, and repeat the command.")
     if ! is_remote; then
-        while read -r path; do
-            is_deployable "$path" && ! cmp -s "$dir/ca/ca.pem" "$dir/$path" || continue
-            cp "$dir/ca/ca.pem" "$dir/$path.new"
-            mv "$dir/$path.new" "$dir/$path"
-        done < <(setting ca "${config[$1]}")
-        on "$1" "$quorate" server --config "${config[$1]}" --check-config >/dev/null ||
-            die "${failure[@]}"
+        deploy_locally "$1" || die "${failure[@]}"
         return 0
     fi
     login=$(login_of "$(host_of "$1")")
