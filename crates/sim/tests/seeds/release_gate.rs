@@ -150,6 +150,7 @@ fn known_seed(mutant: Mutant) -> Option<u64> {
         IgnoresAccepted => 16,
         IgnoreDuelBackoff => 57,
         ServeOldReads | TakeOldWrites => 25,
+        IgnoreChecksum => 30,
         TrimHints => 61,
         HideOwnerSkew => 52,
         IgnoresPromise => 111,
