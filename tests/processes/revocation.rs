@@ -42,7 +42,10 @@ pub(crate) fn assert_removed(cluster: &Cluster, node: u16) {
     assert_eq!(http().put(&key).send("stolen").unwrap().status(), 503);
     let get = format!("get b k --endpoint {}", cluster.address(node));
     assert_says(&run(cluster, 1, &get), "was removed");
-    assert_eq!(cluster.metric(node, "quorate_peers_up"), Some(0));
+    let is_disconnected = wait_until(BOUND, || {
+        cluster.metric(node, "quorate_peers_up") == Some(0)
+    });
+    assert!(is_disconnected);
 }
 
 #[test]
