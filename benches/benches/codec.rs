@@ -46,6 +46,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         strict: false,
         hinted: false,
         known_dots: Bytes::new(),
+        checksum: None,
     };
     let found = KeyResponse::Found(KeyContent::Values {
         siblings: vec![LiveValue {
