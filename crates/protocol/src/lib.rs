@@ -59,7 +59,8 @@ pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, Consistency, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX,
     PROPERTIES, Properties, PropertyChanges, PropertyUpdates, REGIONS_MAX, RESERVED_PREFIX,
-    SIBLINGS_SETTING_MAX, SupersededGenerations, is_redis_database, matches_bucket_pattern,
+    SIBLINGS_SETTING_MAX, SupersededGenerations, UpdateStamp, is_redis_database,
+    matches_bucket_pattern,
 };
 pub use bucket_group::{BucketGroup, BucketQuorums};
 pub use certificate_times::CertificateValidity;

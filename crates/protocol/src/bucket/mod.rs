@@ -30,7 +30,7 @@ use crate::quorum::Quorum;
 
 pub use consistency::Consistency;
 pub use superseded::SupersededGenerations;
-pub use updates::PropertyUpdates;
+pub use updates::{PropertyUpdates, UpdateStamp};
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.

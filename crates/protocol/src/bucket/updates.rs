@@ -11,9 +11,18 @@ use crate::arbitrary::*;
 use crate::bucket::{BucketEntry, Properties, PropertyChanges};
 use crate::quorum::Quorum;
 
-/// The generation and version of the entry that last set a property, and its value. The greater
-/// pair wins a merge. The generation is necessary because a clear resets the version.
-type Register<T> = Option<((u32, u64), T)>;
+/// Identifies the bucket entry that updated a property. The greater stamp wins a merge.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct UpdateStamp {
+    /// The entry's generation. It is compared first, because a clear resets the version.
+    pub generation: u32,
+    /// The entry's version.
+    pub version: u64,
+}
+
+/// The stamp and the value of a property's last update, if any.
+type Register<T> = Option<(UpdateStamp, T)>;
 
 /// The properties that were updated since a bucket was created.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -33,13 +42,7 @@ pub struct PropertyUpdates {
 impl PropertyUpdates {
     /// Creates the update of the properties that `changes` names to their values in `result`.
     #[must_use]
-    pub fn new(
-        generation: u32,
-        version: u64,
-        changes: &PropertyChanges,
-        result: &Properties,
-    ) -> Self {
-        let stamp = (generation, version);
+    pub fn new(stamp: UpdateStamp, changes: &PropertyChanges, result: &Properties) -> Self {
         PropertyUpdates {
             r: changes.r.map(|_| (stamp, result.r)),
             w: changes.w.map(|_| (stamp, result.w)),

@@ -2,7 +2,7 @@
 
 use quorate_protocol::{
     BucketEntry, BucketKind, Properties, PropertyChanges, PropertyUpdates, Quorum,
-    SupersededGenerations,
+    SupersededGenerations, UpdateStamp,
 };
 
 /// Entries of one name after first writes, creations, updates, flushes and drops.
@@ -59,7 +59,14 @@ fn updated_entry(version: u64, r: Option<Quorum>, w: Option<Quorum>) -> BucketEn
     BucketEntry {
         version,
         properties: Some(Properties::default()),
-        updates: PropertyUpdates::new(0, version, &changes, &result),
+        updates: PropertyUpdates::new(
+            UpdateStamp {
+                generation: 0,
+                version,
+            },
+            &changes,
+            &result,
+        ),
         ..BucketEntry::implicit("redis-0")
     }
 }

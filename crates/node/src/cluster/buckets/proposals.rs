@@ -6,7 +6,7 @@ use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
     BucketAction, BucketEntry, ExpirySpec, GROUP_BY_BYTES_MAX, MissingBucketCause, MissingResource,
     Properties, PropertyChanges, PropertyUpdates, Quorum, REGIONS_MAX, Rejection,
-    SIBLINGS_SETTING_MAX,
+    SIBLINGS_SETTING_MAX, UpdateStamp,
 };
 use quorate_ring::{Keyspace, NodeId};
 
@@ -204,7 +204,11 @@ impl BucketCatalog {
             if entry.properties.is_none() {
                 entry.properties = Some(next);
             } else if !confirms_creation {
-                let update = PropertyUpdates::new(entry.generation, entry.version, changes, &next);
+                let stamp = UpdateStamp {
+                    generation: entry.generation,
+                    version: entry.version,
+                };
+                let update = PropertyUpdates::new(stamp, changes, &next);
                 entry.updates = entry.updates.join(&update);
             }
             entry

@@ -77,7 +77,14 @@ fn entry() -> BucketEntry {
         ..PropertyChanges::default()
     };
     BucketEntry {
-        updates: PropertyUpdates::new(1, 4, &changes, &Properties::default()),
+        updates: PropertyUpdates::new(
+            UpdateStamp {
+                generation: 1,
+                version: 4,
+            },
+            &changes,
+            &Properties::default(),
+        ),
         superseded: None,
         is_explicit: true,
         generation: 2,
@@ -120,6 +127,8 @@ fn node_status() -> NodeStatus {
             non_voting: vec![3],
         }],
         has_failed_disk: false,
+        are_hints_full: true,
+        cluster_settings: [(text("max_siblings"), text("64"))].into(),
         superseded: Vec::new(),
         traffic: TrafficStats {
             seconds: 10,
@@ -181,6 +190,7 @@ fn node_status() -> NodeStatus {
             missing_value_checks_active: 2,
             corrupt_keys: 1,
             recovering: 3,
+            catching_up: 4,
             bootstrap_partitions: 256,
             bootstrap_partitions_done: 100,
             pending_cleanup: 2,
@@ -196,6 +206,7 @@ fn node_status() -> NodeStatus {
             since_s: 1_600_000_000,
             until_s: 1_900_000_000,
             renew_s: 1_897_000_000,
+            ca_until_s: 1_950_000_000,
         },
         regions: vec![RegionLink {
             from: text("eu"),
