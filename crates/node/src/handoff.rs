@@ -66,8 +66,14 @@ struct HandoffProgress {
     /// Whether the target stays in `moved` after this pass: a hint since the first row was
     /// misplaced, or the layouts have changed since that row.
     stays_moved: bool,
-    /// The first failure since the last acknowledged hint. Only logging uses it.
-    failing_since: Option<Time>,
+}
+
+/// A target's failures since its last acknowledged hint. A gap of [`STUCK_AFTER`] ends a streak, so
+/// the time for which a target was simply down does not count.
+#[derive(Debug)]
+struct FailureStreak {
+    first_at: Time,
+    last_at: Time,
 }
 
 /// The handoffs under way.
@@ -87,6 +93,8 @@ pub(crate) struct Handoff {
     /// The target of the last slice.
     last: Option<NodeId>,
     prefetch: Prefetch<NodeId>,
+    /// Only logging uses this. Unlike `targets`, it survives reconnects, as a link may flap.
+    failures: BTreeMap<NodeId, FailureStreak>,
 }
 
 /// Whether this node's region has left the keyspace of a hint (rule A11).
@@ -222,12 +230,14 @@ impl Handoff {
     /// Starts again with the first hint for a target. Call this when the target becomes
     /// unreachable, and when it is reachable again. The hints that were on their way to it may be
     /// lost.
-    pub(crate) fn forget(&mut self, target: NodeId) {
+    pub(crate) fn forget(&mut self, cx: &mut NodeContext, target: NodeId) {
         let lost = self.sent.iter();
         let lost = lost.filter(|(_, sent)| sent.target == target || sent.to == target);
         let lost: Vec<RequestId> = lost.map(|(id, _)| *id).collect();
         for id in lost {
-            self.take(id);
+            if let Some(sent) = self.take(id) {
+                self.log_failed_hint(cx, &sent, Cause::expected("connection lost"));
+            }
         }
         self.targets.remove(&target);
         self.prefetch = Prefetch::default();
@@ -341,12 +351,14 @@ impl Handoff {
     /// Logs a hint that its receiver has not acknowledged.
     fn log_failed_hint(&mut self, cx: &mut NodeContext, sent: &InFlightHint, cause: Cause) {
         let now = cx.now;
-        let failing_for = self
-            .targets
-            .get_mut(&sent.target)
-            .map_or(Duration::ZERO, |progress| {
-                now.since(*progress.failing_since.get_or_insert(now))
-            });
+        self.failures
+            .retain(|_, streak| now.since(streak.last_at) < STUCK_AFTER);
+        let streak = self.failures.entry(sent.target).or_insert(FailureStreak {
+            first_at: now,
+            last_at: now,
+        });
+        streak.last_at = now;
+        let failing_for = now.since(streak.first_at);
         let Some(key) = HintKey::parse(&sent.hint.row) else {
             return;
         };
@@ -391,8 +403,8 @@ impl Handoff {
             ReplicaReply::Merged { synced: true } => {
                 if let Some(progress) = self.targets.get_mut(&target) {
                     progress.retries = 0;
-                    progress.failing_since = None;
                 }
+                self.failures.remove(&target);
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
                     Ok(true) => {
                         cx.emit(Event::HandedOff);

@@ -15,6 +15,7 @@ use quorate_storage::StorageError;
 use crate::cluster::clock_sample::ClockSample;
 use crate::cluster::clocks::{ClockSkewMonitor, ClockState, ClockVote};
 use crate::context::NodeContext;
+use crate::logging::{log_debug, log_warn};
 use crate::time::Time;
 
 /// The skew at which a clock becomes an outlier.
@@ -53,7 +54,7 @@ impl NodeContext {
         let (up, off_max) = (self.up_peers(), self.config.limits.clock_off_max);
         self.clocks.compare(self.peers.len(), &up, off_max);
         self.update_wall_clock();
-        self.owner_clock_vote = self.compare_clock_samples();
+        self.update_owner_clock_vote();
         let majority = self.clocks.outvoted_by().cloned().unwrap_or_default();
         if majority == self.stored_outvoted_by {
             return;
@@ -74,7 +75,21 @@ impl NodeContext {
                 requested_at,
                 received_at: self.now,
             });
-            self.owner_clock_vote = self.compare_clock_samples();
+            self.update_owner_clock_vote();
+        }
+    }
+
+    fn update_owner_clock_vote(&mut self) {
+        let was_outlier = self.is_clock_outlier();
+        self.owner_clock_vote = self.compare_clock_samples();
+        if self.is_clock_outlier() && !was_outlier {
+            log_warn!(
+                self,
+                "clock differs from most peers; stepping aside as owner of linearizable keys",
+                skew_seconds_min = OUTLIER_SKEW.as_secs()
+            );
+        } else if was_outlier && !self.is_clock_outlier() {
+            log_debug!(self, "clock agrees with peers again; resuming ownership");
         }
     }
 

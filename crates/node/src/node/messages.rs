@@ -420,7 +420,7 @@ impl Node {
         self.cx.compare_clocks();
         self.cx.timeouts.forget(node);
         self.cx.forget_jobs_of(node);
-        self.handoff.forget(node);
+        self.handoff.forget(&mut self.cx, node);
         self.maintenance_peer_down(node);
         self.membership.on_node_lost(&mut self.cx, node);
         self.respond_to_ended_proposals();

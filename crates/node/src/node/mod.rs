@@ -268,7 +268,7 @@ impl Node {
                     peer.stats.reconnected();
                     self.cx.count_health_votes();
                     self.cx.compare_clocks();
-                    self.handoff.forget(node);
+                    self.handoff.forget(&mut self.cx, node);
                     self.cx.request_bucket_table(node);
                     self.cx.send_handshakes();
                     self.coordinator.on_reconnect(&mut self.cx, node);

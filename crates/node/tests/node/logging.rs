@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::io::{self, Write};
 use std::sync::Once;
+use std::time::Duration;
 
 use quorate_protocol::BucketKind;
 use quorate_storage::Family;
@@ -204,6 +205,59 @@ fn handoff_timeouts_become_warnings_when_they_persist() {
             "timed out",
         ],
     );
+}
+
+/// Connects `target` for `time`, during which no message of `holder` reaches it.
+fn connect_without_delivery(c: &mut Cluster, holder: usize, target: usize, time: Duration) {
+    c.link(holder, target);
+    c.run_without(time, |e| e.goes(holder, target));
+    c.close_links(target);
+}
+
+#[test]
+fn handoff_over_a_flapping_link_becomes_a_warning() {
+    // The link stays up for less and for more than the response timeout.
+    for uptime in [SECOND, 5 * SECOND] {
+        let (mut c, holder, target) = with_hint();
+        let log = capture(|| {
+            for _ in 0..8 {
+                connect_without_delivery(&mut c, holder, target, uptime);
+                c.run_for(5 * SECOND);
+            }
+        });
+        let peer = field("peer", target);
+        assert_logged(&log, &["WARN", "handoff failed", &peer, "connection lost"]);
+    }
+}
+
+#[test]
+fn downtime_between_two_handoff_failures_causes_no_warning() {
+    let (mut c, holder, target) = with_hint();
+    let log = capture(|| {
+        connect_without_delivery(&mut c, holder, target, SECOND);
+        c.run_for(40 * SECOND);
+        connect_without_delivery(&mut c, holder, target, SECOND);
+    });
+    assert_eq!(count(&log, &["DEBUG", "handoff failed"]), 2, "{log}");
+    assert_eq!(count(&log, &["WARN"]), 0, "{log}");
+}
+
+#[test]
+fn an_owner_that_steps_aside_reports_its_clock_once() {
+    let mut c = Cluster::at_rest_with_spares(3, 0, no_maintenance())
+        .with_bucket(linearizable(BucketKind::MultiValue))
+        .rested();
+    let [owner, ..] = c.primaries(KEY);
+    let log = capture(|| {
+        for skew_ms in [10_000, 10_000, 0] {
+            c.set_clock_to(owner, c.now_ms() + skew_ms);
+            c.run_for(SECOND);
+        }
+    });
+    let node = field("node", owner);
+    assert_logged(&log, &["WARN", "clock differs", "stepping aside", &node]);
+    assert_eq!(count(&log, &["WARN"]), 1, "{log}");
+    assert_logged(&log, &["DEBUG", "resuming ownership", &node]);
 }
 
 #[test]
