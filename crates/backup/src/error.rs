@@ -13,7 +13,7 @@ pub enum Error {
          gs://BUCKET/PATH, azure://CONTAINER/PATH)"
     )]
     Destination {
-        /// The user's input.
+        /// The user's input, without secrets.
         given: String,
         /// Why it is invalid.
         reason: String,

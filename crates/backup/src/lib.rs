@@ -106,7 +106,7 @@ pub use manifest::{BackupCatalog, BucketManifest, Manifest};
 pub use pages::{Paginator, ScanEntry};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneSummary, RetentionPolicy, prune};
-pub use repository::{Repository, directory_of};
+pub use repository::{Repository, directory_of, redact_location};
 pub use restore::{RestoreOptions, RestoreSummary, bucket_flags, restore};
 pub use retries::RetryState;
 pub use schedule::{Schedule, ScheduleDecision};

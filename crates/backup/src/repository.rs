@@ -60,7 +60,7 @@ impl Repository {
     /// [`Error::Destination`].
     pub fn open(destination: &str, key: Key) -> Result<Repository, Error> {
         let wrong = |reason: String| Error::Destination {
-            given: destination.to_owned(),
+            given: redact_location(destination),
             reason,
         };
         let store = match directory_of(destination) {
@@ -78,14 +78,19 @@ impl Repository {
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
                 if is_unsafe && std::env::var_os("AWS_ALLOW_HTTP").is_none() {
                     return Err(wrong(format!(
-                        "AWS_ENDPOINT_URL {endpoint} is not encrypted; set AWS_ALLOW_HTTP=true \
-                         to allow plain HTTP"
+                        "AWS_ENDPOINT_URL {} is not encrypted; set AWS_ALLOW_HTTP=true to allow \
+                         plain HTTP",
+                        redact_location(&endpoint)
                     )));
                 }
                 let settings = std::env::vars().filter(|(name, _)| is_setting(name));
                 let settings = settings.map(|(name, value)| (name.to_lowercase(), value));
-                let (store, path) = object_store::parse_url_opts(&url, settings)
-                    .map_err(|error| wrong(error.to_string()))?;
+                let (store, path) =
+                    object_store::parse_url_opts(&url, settings).map_err(|error| {
+                        // The library quotes the URL.
+                        let redacted = redact_location(url.as_str());
+                        wrong(error.to_string().replace(url.as_str(), &redacted))
+                    })?;
                 Arc::new(PrefixStore::new(store, path)) as Arc<dyn ObjectStore>
             }
             Some(path) if !path.is_dir() => {
@@ -299,7 +304,43 @@ pub fn directory_of(destination: &str) -> Option<PathBuf> {
     }
 }
 
+/// Returns a backup location for display: without the user information and query of a URL, which
+/// may contain a password or a signature. It does not parse the URL, which may be invalid.
+#[must_use]
+pub fn redact_location(location: &str) -> String {
+    let Some((scheme, rest)) = location.split_once("://") else {
+        return location.to_owned();
+    };
+    match (rest.rsplit_once('@'), rest.split_once('?')) {
+        (None, None) => location.to_owned(),
+        (Some((_, host_and_path)), None) => format!("{scheme}://***@{host_and_path}"),
+        (None, Some((host_and_path, _))) => format!("{scheme}://{host_and_path}?***"),
+        // Either character may be part of a secret.
+        (Some(_), Some(_)) => format!("{scheme}://***"),
+    }
+}
+
 fn directory(path: &FilePath) -> Result<LocalFileSystem, object_store::Error> {
     let directory = LocalFileSystem::new_with_prefix(path)?;
     Ok(directory.with_fsync(true).with_automatic_cleanup(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_omit_the_secrets_of_a_location() {
+        for (location, shown) in [
+            ("s3://id:hunter2/x@bucket/a", "'s3://***@bucket/a'"),
+            ("ftp://id:hunter2 x@host/a", "'ftp://***@host/a'"),
+            ("ftp://host/a?sig=hunter2", "'ftp://host/a?***'"),
+            ("ftp://id:hunter2@host/a?sig=hunter2", "'ftp://***'"),
+            ("/no/such@directory", "'/no/such@directory'"),
+        ] {
+            let error = Repository::open(location, Key::generate()).unwrap_err();
+            assert!(error.to_string().contains(shown), "{error}");
+            assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
+        }
+    }
 }

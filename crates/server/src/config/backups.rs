@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_backup::{Error, Key, Repository, RetentionPolicy};
+use quorate_backup::{Error, Key, Repository, RetentionPolicy, redact_location};
 
 use super::ConfigError;
 use super::sources::MergedSettings;
@@ -24,6 +24,11 @@ pub struct BackupConfig {
 }
 
 impl BackupConfig {
+    /// Returns the location without secrets, for logs and errors.
+    pub(crate) fn redacted_location(&self) -> String {
+        redact_location(&self.to)
+    }
+
     /// Opens the destination.
     ///
     /// # Errors

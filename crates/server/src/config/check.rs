@@ -261,7 +261,11 @@ impl fmt::Display for ValidatedConfig {
         if let Some(backups) = &config.backups {
             let every = span_text(backups.interval.as_secs());
             match backups.open() {
-                Ok(_) => writeln!(f, "  backups      every {every} to {}", backups.to)?,
+                Ok(_) => writeln!(
+                    f,
+                    "  backups      every {every} to {}",
+                    backups.redacted_location()
+                )?,
                 Err(error) => writeln!(f, "  backups      unavailable: {error}")?,
             }
         }
@@ -280,7 +284,7 @@ impl fmt::Display for ValidatedConfig {
             "  secret       {:08x}: must be the same on every node",
             ContextKey::new(&self.secret).id()
         )?;
-        let times = quorate_trust::times(self.credentials.validity());
+        let times = quorate_trust::times(&self.credentials);
         let until = times.until_text();
         let renewed = match &config.ca_dir {
             None => "",

@@ -38,7 +38,7 @@ impl BackupConfig {
         match tokio::time::timeout(OPEN_TIMEOUT, opened).await {
             Ok(opened) => opened.unwrap_or_else(|error| resume_unwind(error.into_panic())),
             Err(_) => Err(Error::Timeout {
-                doing: format!("open {}", self.to),
+                doing: format!("open {}", self.redacted_location()),
                 after: OPEN_TIMEOUT,
             }),
         }
@@ -154,7 +154,7 @@ async fn back_up_on_schedule(
         let pause = match back_up_if_due(config, &mut schedule, &client, me, report).await {
             Ok(pause) => pause,
             Err(error) => {
-                tracing::warn!(to = config.to, %error, "backup failed");
+                tracing::warn!(to = config.redacted_location(), %error, "backup failed");
                 report.update(|status| {
                     status.failures += 1;
                     status.error = Some(error.to_string());
@@ -203,9 +203,10 @@ async fn back_up_if_due(
     let backup = &created.manifest;
     let (keys, uploaded) = (backup.keys(), backup.uploaded);
     let partial = backup.is_partial();
-    tracing::info!(to = config.to, keys, uploaded, partial, "backup completed");
+    let to = config.redacted_location();
+    tracing::info!(to, keys, uploaded, partial, "backup completed");
     if created.is_first {
-        tracing::warn!(to = config.to, "no previous backup found");
+        tracing::warn!(to, "no previous backup found");
     }
     if backup.lacks_region {
         tracing::warn!("region unreachable; backup may be missing its latest writes");
@@ -214,7 +215,7 @@ async fn back_up_if_due(
         tracing::warn!(bucket, %error, "failed to back up bucket");
     }
     if let Some(warning) = schedule.warning(&repository) {
-        tracing::warn!(to = config.to, warning, "backup health check failed");
+        tracing::warn!(to, warning, "backup health check failed");
     }
     Ok(POLL_INTERVAL_MAX)
 }
