@@ -231,7 +231,7 @@ fn gateway() {
     assert_layers("gateway", &["shared"], shared);
     let http = &[
         "connection_memory hints slices tags",
-        "problem",
+        "http2_input problem",
         "request",
         "response",
         "gateway",

@@ -21,6 +21,10 @@ use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 /// connections and probes are never evicted.
 const FREE_BYTES: usize = 16 << 10;
 
+/// This much of all charges together is not taken from the pool. So a new connection can still send
+/// large headers, and present its token, while bodies fill the pool.
+const FLOOR_BYTES: usize = 1 << 20;
+
 /// hyper doubles its read buffer ahead of the input, and TLS has another buffer.
 const BUFFER_BYTES_PER_INPUT_BYTE: usize = 3;
 
@@ -48,8 +52,11 @@ pub(super) struct RequestMemory {
 
 /// The unauthenticated connections that exceed their allowance.
 struct Charges {
-    /// The sum of all charges. It has no address, because valid clients may share the attacker's.
-    total: ResourcePermit,
+    /// The sum of all charges.
+    total_bytes: usize,
+    /// The part of that sum above [`FLOOR_BYTES`]. It has no address, because valid clients may
+    /// share the attacker's.
+    permit: ResourcePermit,
     /// The oldest first. No queue is empty.
     by_address: BTreeMap<ClientAddress, VecDeque<Charge>>,
 }
@@ -61,13 +68,22 @@ struct Charge {
 }
 
 impl Charges {
+    /// Changes the sum of all charges. Returns false if the pool has no room for an increase.
+    fn set_total(&mut self, total_bytes: usize) -> bool {
+        let fits = self.permit.set(total_bytes.saturating_sub(FLOOR_BYTES));
+        if fits {
+            self.total_bytes = total_bytes;
+        }
+        fits
+    }
+
     fn remove(&mut self, client: ClientAddress, index: usize) -> Option<Charge> {
         let charges = self.by_address.get_mut(&client)?;
         let charge = charges.remove(index)?;
         if charges.is_empty() {
             self.by_address.remove(&client);
         }
-        self.total.shrink(charge.bytes);
+        self.set_total(self.total_bytes - charge.bytes);
         Some(charge)
     }
 
@@ -107,7 +123,8 @@ impl RequestMemory {
         Arc::new(RequestMemory {
             unauthenticated_bytes_max: limits.body_memory_max() / 2,
             charges: Mutex::new(Charges {
-                total: pool.share(None),
+                total_bytes: 0,
+                permit: pool.share(None),
                 by_address: BTreeMap::new(),
             }),
             pool,
@@ -122,9 +139,8 @@ impl RequestMemory {
         }
         loop {
             let mut charges = lock(&self.charges);
-            let fits =
-                charges.total.amount().saturating_add(bytes) <= self.unauthenticated_bytes_max;
-            if fits && charges.total.try_grow(bytes, 0) {
+            let total_bytes = charges.total_bytes.saturating_add(bytes);
+            if total_bytes <= self.unauthenticated_bytes_max && charges.set_total(total_bytes) {
                 charges.add(connection, bytes, waker);
                 return true;
             }
@@ -299,5 +315,32 @@ impl ConnectionMemory {
         if let Some(future) = authenticated {
             future.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn large_headers_fit_up_to_the_floor_while_bodies_fill_the_pool() {
+        let limits = Limits::default();
+        let listener = RequestMemory::new(&limits);
+        let mut bodies = listener.pool.share(None);
+        assert!(bodies.grow(limits.body_memory_max()));
+
+        let mut connections = Vec::new();
+        for _ in 0..20 {
+            let client = ClientAddress::at([10, 0, 0, 1].into());
+            let memory = ConnectionMemory::new(&listener, client);
+            memory.record_input(60_000);
+            let mut connection = Box::pin(memory.run(std::future::pending().boxed()));
+            assert!(connection.as_mut().now_or_never().is_none(), "closed");
+            connections.push(connection);
+        }
+        assert!(connections[0].as_mut().now_or_never().is_some(), "open");
+        assert!(lock(&listener.charges).total_bytes <= FLOOR_BYTES);
     }
 }

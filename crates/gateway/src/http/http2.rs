@@ -24,10 +24,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::Watcher;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
-use tokio_util::io::InspectReader;
 
 use super::connection_memory::ConnectionMemory;
 use super::gateway::discard;
+use super::http2_input::PacedInput;
 use super::problem::{Problem, ProblemKind};
 use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
@@ -84,59 +84,6 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
         } else {
             streams.spawn(run_queue::inherit(future));
             self.memory.record_streams(streams.len());
-        }
-    }
-}
-
-/// Follows the frame boundaries of a client's input (RFC 9113, section 4.1), because hyper does not
-/// report two kinds of header blocks that it holds: unfinished ones, and unread trailers.
-struct FrameScanner {
-    /// The remaining bytes of the preface or of a frame's payload.
-    skip_bytes: usize,
-    header: [u8; 9],
-    header_bytes: usize,
-    last_stream: u32,
-}
-
-impl FrameScanner {
-    const PREFACE_BYTES: usize = 24;
-    const HEADERS: u8 = 1;
-    const PUSH_PROMISE: u8 = 5;
-    const END_HEADERS: u8 = 4;
-    const STREAM_ID_MASK: u32 = u32::MAX >> 1;
-
-    fn new() -> FrameScanner {
-        FrameScanner {
-            skip_bytes: Self::PREFACE_BYTES,
-            header: [0; 9],
-            header_bytes: 0,
-            last_stream: 0,
-        }
-    }
-
-    /// Consumes input. Returns the number of trailers and multi-frame header blocks that it starts.
-    fn count_hidden_header_blocks(&mut self, mut input: &[u8]) -> usize {
-        let mut count = 0;
-        loop {
-            let skipped = self.skip_bytes.min(input.len());
-            self.skip_bytes -= skipped;
-            let Some((byte, rest)) = input[skipped..].split_first() else {
-                return count;
-            };
-            input = rest;
-            self.header[self.header_bytes] = *byte;
-            self.header_bytes += 1;
-            if self.header_bytes == self.header.len() {
-                let [high, middle, low, kind, flags, stream @ ..] = self.header;
-                self.header_bytes = 0;
-                self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-                if matches!(kind, Self::HEADERS | Self::PUSH_PROMISE) {
-                    let stream = u32::from_be_bytes(stream) & Self::STREAM_ID_MASK;
-                    let is_trailer = stream <= self.last_stream;
-                    self.last_stream = self.last_stream.max(stream);
-                    count += usize::from(is_trailer || flags & Self::END_HEADERS == 0);
-                }
-            }
         }
     }
 }
@@ -298,13 +245,18 @@ where
     F: Future<Output = Result<HttpResponse, Infallible>> + Send + 'static,
 {
     let activity = Arc::new(ConnectionActivity::default());
+    let is_admitted = Arc::new(AtomicBool::new(false));
     let service = {
+        let is_admitted = Arc::clone(&is_admitted);
         let activity = Arc::clone(&activity);
         let memory = Arc::clone(&memory);
         service_fn(move |request: hyper::Request<Incoming>| {
             let open = activity.begin();
             let admitted = match admit_head(&request, &memory) {
-                Ok(permit) => Ok((permit, respond(request))),
+                Ok(permit) => {
+                    is_admitted.store(true, Ordering::Relaxed);
+                    Ok((permit, respond(request)))
+                }
                 Err(rejection) => {
                     let (parts, body) = request.into_parts();
                     discard(&parts.headers, Body::new(body));
@@ -333,12 +285,7 @@ where
         memory: Arc::clone(&memory),
         unauthenticated: Arc::downgrade(&unauthenticated),
     };
-    let mut scanner = FrameScanner::new();
-    let stream = InspectReader::new(stream, move |input: &[u8]| {
-        if !memory.is_authenticated() {
-            memory.record_hidden_header_blocks(scanner.count_hidden_header_blocks(input));
-        }
-    });
+    let stream = PacedInput::new(stream, memory, is_admitted);
     let connection = http2::Builder::new(executor)
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)

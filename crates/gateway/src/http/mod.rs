@@ -14,6 +14,7 @@ pub(crate) mod dispatch;
 mod gateway;
 mod hints;
 mod http2;
+mod http2_input;
 mod problem;
 pub(crate) mod request;
 mod response;

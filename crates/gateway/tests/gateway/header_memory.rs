@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use quorate_access::Role;
@@ -194,6 +194,35 @@ async fn unfinished_http2_headers_are_evicted_and_other_clients_are_served() {
     for _ in 0..2 {
         let response = sender.send_request(server.put(3, 60_000)).await.unwrap();
         assert_eq!(response.status(), 204);
+    }
+}
+
+#[tokio::test]
+async fn rejected_headers_pause_an_unauthenticated_http2_connection() {
+    let (server, connector) = Server::start_http2().await;
+    // The gateway rejects the first count. hyper itself rejects the second, as over 64 KiB.
+    for count in [1_800, 2_100] {
+        let mut sender = server.connect_http2(&connector).await;
+        let began = Instant::now();
+        let rejected = sender.send_request(server.put(count, 0));
+        let valid = sender.send_request(server.put(2, 0));
+        assert_eq!(valid.await.unwrap().status(), 204);
+        assert!(began.elapsed() >= Duration::from_secs(1), "{count} headers");
+        assert!(!rejected.await.is_ok_and(|it| it.status().is_success()));
+    }
+}
+
+#[tokio::test]
+async fn probes_do_not_pause_an_http2_connection() {
+    let (server, connector) = Server::start_http2().await;
+    let mut sender = server.connect_http2(&connector).await;
+    // A pause after each of them would exceed the timeout.
+    let probes = (0..30).map(|_| {
+        let probe = hyper::Request::get("https://localhost/healthz");
+        sender.send_request(probe.body(Body::empty()).unwrap())
+    });
+    for response in timeout(TIMEOUT, join_all(probes)).await.unwrap() {
+        assert_eq!(response.unwrap().status(), 200);
     }
 }
 
