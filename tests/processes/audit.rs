@@ -13,7 +13,7 @@ use quorate_tests::{
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
-use crate::common::{create_token, start_gateway, start_redis};
+use crate::common::{await_log, create_token, start_gateway, start_redis};
 
 const SOON: Duration = Duration::from_secs(30);
 const OPTIONS: [&str; 4] = ["--log-format", "json", "--http-authentication", "token"];
@@ -202,11 +202,9 @@ fn a_trace_log_has_no_secrets_and_only_bounded_lines() {
         );
     }
     let node = cluster.node(1);
-    assert!(wait_until(SOON, || node
-        .log()
-        .contains("OpenTelemetry collector")));
-    let log = node.log();
-    assert!(log.contains("FORGED") && !log.contains("\nFORGED"));
+    await_log(node, "OpenTelemetry collector", 1);
+    let log = await_log(node, "FORGED", 1);
+    assert!(!log.contains("\nFORGED"));
     for line in log.lines() {
         assert!(line.len() < 4_096, "{line:.500}");
         assert!(

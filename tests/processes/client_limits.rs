@@ -17,6 +17,8 @@ use quorate_tests::{Cluster, RedisClient, START_MAX, is_ok, quorate_command, run
 use quorate_transport::{Connection, Endpoint, ExpectedPeer, TransportSettings};
 use tokio::runtime::Runtime;
 
+use crate::common::await_log;
+
 /// A QUIC client that makes progress only during calls.
 pub(crate) struct RawClient {
     pub(crate) connection: Connection,
@@ -92,9 +94,7 @@ pub(crate) fn assert_named(cluster: &mut Cluster, limit: &str) {
     let notes = || cluster.ok(&["status", "-o", "json"]).json()["notes"].to_string();
     let is_named = wait_until(Duration::from_secs(20), || notes().contains(&text));
     assert!(is_named, "{}", notes());
-    let log = cluster.node(1).log();
-    let mut lines = log.lines().filter(|l| l.contains("client limit reached"));
-    assert!(lines.any(|line| line.contains("greedy")), "{log}");
+    await_log(cluster.node(1), r#"limit reached client="greedy""#, 1);
 }
 
 fn token(cluster: &Cluster, name: &str) -> String {

@@ -10,7 +10,7 @@ use quorate_tests::changes::await_health;
 use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, http, quorate_command, wait_until};
 
-use crate::common::{assert_says, run};
+use crate::common::{assert_says, await_log, run};
 
 const ALL: [u16; 3] = [1, 2, 3];
 const BUCKETS: [&str; 2] = ["strict", "linearizable"];
@@ -151,12 +151,7 @@ fn log_cleaner_on_all_running_nodes_loses_nothing() {
             damage(&cluster, node, ".log", fault);
         }
         for node in ALL {
-            let process = cluster.node(node);
-            assert!(wait_until(BOUND, || process
-                .log()
-                .matches("saved from memory")
-                .count()
-                >= round));
+            await_log(cluster.node(node), "saved from memory", round);
         }
         cluster.kill_nodes(&ALL);
         cluster.start_all();
@@ -176,7 +171,7 @@ fn torn_tails_on_all_nodes_need_no_operator() {
             damage(&cluster, node, ".log", tear);
         }
         cluster.start_all_with(settings);
-        assert_says(&cluster.node(1).log(), LOSS);
+        await_log(cluster.node(1), LOSS, 1);
         verify(&cluster, 1);
         await_health(&cluster);
     }
@@ -203,7 +198,8 @@ fn node_with_a_damaged_wal_does_not_count_as_intact() {
             let response = http().get(cluster.url(3, bucket, "0")).call().unwrap();
             assert!(response.status().is_server_error(), "{response:?}");
         }
-        assert_eq!(cluster.node(2).log().matches(LOSS).count(), round);
+        let log = await_log(cluster.node(2), LOSS, round);
+        assert_eq!(log.matches(LOSS).count(), round);
         cluster.start_node(1);
         verify(&cluster, round);
         await_health(&cluster);
