@@ -115,7 +115,7 @@ mod tests {
                 buckets: vec![pattern.parse().unwrap()],
             };
             let mut table = AccessTable::default();
-            table.add_certificate("hop", grant, 1, None).unwrap();
+            table.add_certificate("hop", grant, 1).unwrap();
             let hop = table.holder_of_certificate("hop", 1).unwrap();
             assert_eq!(hop.is_exempt_from_rates(), is_exempt);
             let mut header = Header {

@@ -268,21 +268,15 @@ impl AccessTable {
         Ok(token)
     }
 
-    /// Adds a client certificate with this name. If there is one already, it gets these roles and
-    /// this expiry time.
+    /// Adds a client certificate with this name. If there is one already, it gets these roles.
+    /// The entry does not expire, because an offline renewal could not extend it.
     ///
     /// # Errors
     /// As [`AccessTable::add_token`]. The name of a revoked certificate needs
     /// [`AccessTable::enroll_certificate`].
-    pub fn add_certificate(
-        &mut self,
-        name: &str,
-        grant: Grant,
-        now_s: u64,
-        expires_s: Option<u64>,
-    ) -> Result<(), String> {
+    pub fn add_certificate(&mut self, name: &str, grant: Grant, now_s: u64) -> Result<(), String> {
         let kind = CredentialKind::Certificate;
-        self.add(name.to_owned(), name, kind, grant, now_s, expires_s)
+        self.add(name.to_owned(), name, kind, grant, now_s, None)
     }
 
     /// Like [`AccessTable::add_certificate`], for any generation. The entry of another generation
@@ -296,12 +290,11 @@ impl AccessTable {
         generation: u64,
         grant: Grant,
         now_s: u64,
-        expires_s: Option<u64>,
     ) -> Result<(), String> {
         let mut next = self.clone();
         next.credentials
             .retain(|key, old| key != name || old.generation == generation);
-        next.add_certificate(name, grant, now_s, expires_s)?;
+        next.add_certificate(name, grant, now_s)?;
         if let Some(added) = next.credentials.get_mut(name) {
             Arc::make_mut(added).generation = generation;
         }
@@ -366,11 +359,6 @@ impl AccessTable {
                  (purged after 30 days)"
             ));
         }
-        // An older certificate with this name may expire later than the new one.
-        let expires_s = match self.credentials.get(&key) {
-            Some(old) => old.expires_s.zip(expires_s).map(|(a, b)| a.max(b)),
-            None => expires_s,
-        };
         let credential = Credential {
             name: name.to_owned(),
             kind,
@@ -587,9 +575,8 @@ mod tests {
     #[test]
     fn certificates_can_get_other_roles_until_they_are_revoked() {
         let mut table = AccessTable::default();
-        let add = |table: &mut AccessTable, role, now_s| {
-            table.add_certificate("ci", grant(role), now_s, None)
-        };
+        let add =
+            |table: &mut AccessTable, role, now_s| table.add_certificate("ci", grant(role), now_s);
         add(&mut table, Role::Read, 1).unwrap();
         add(&mut table, Role::Write, 2).unwrap();
         let ci = table.holder_of_certificate("ci", 2).unwrap();
@@ -599,10 +586,6 @@ mod tests {
                 .add_token("ci", grant(Role::Read), 2, None, [1; 32])
                 .is_err()
         );
-        // The older certificates never expire.
-        table
-            .add_certificate("ci", grant(Role::Read), 3, Some(4))
-            .unwrap();
         assert_eq!(table.revoke("ci", 5), 1);
         let years = 10 * 365 * 86_400;
         table
@@ -612,18 +595,18 @@ mod tests {
         assert!(again.unwrap_err().contains("cannot reuse name"));
         let revoked = table.clone();
         table
-            .enroll_certificate("ci", 1, grant(Role::Read), 6, None)
+            .enroll_certificate("ci", 1, grant(Role::Read), 6)
             .unwrap();
         table.merge(revoked);
         assert!(table.holder_of_certificate("ci", 6).is_ok());
         for reserved in [OPERATOR, "authority", "", "a b"] {
             assert!(
                 table
-                    .add_certificate(reserved, grant(Role::Read), 1, None)
+                    .add_certificate(reserved, grant(Role::Read), 1)
                     .is_err()
             );
         }
-        let late = table.add_certificate("x", grant(Role::Read), 1, Some(u64::MAX));
+        let late = table.add_token("x", grant(Role::Read), 1, Some(u64::MAX), [3; 32]);
         assert!(late.unwrap_err().contains("9999"));
     }
 
@@ -633,9 +616,7 @@ mod tests {
         let token = table
             .add_token("a", grant(Role::Read), 1, None, [1; 32])
             .unwrap();
-        table
-            .add_certificate("b", grant(Role::Read), 1, None)
-            .unwrap();
+        table.add_certificate("b", grant(Role::Read), 1).unwrap();
         let stored = String::from_utf8(table.encode()).unwrap();
         let later = stored.replacen("[\"read\"]", "[\"read\",\"dance\"]", 1);
         assert_ne!(stored, later);
@@ -700,10 +681,8 @@ mod tests {
             buckets: vec!["cart*".parse().unwrap()],
             ..grant(Role::Write)
         };
-        table.add_certificate("shop", limited, 1, None).unwrap();
-        table
-            .add_certificate("all", grant(Role::Write), 1, None)
-            .unwrap();
+        table.add_certificate("shop", limited, 1).unwrap();
+        table.add_certificate("all", grant(Role::Write), 1).unwrap();
         let shop = table.holder_of_certificate("shop", 1).unwrap();
         let all = table.holder_of_certificate("all", 1).unwrap();
         assert!(shop.check(&write_to(&["cart", "carts"])).is_ok());
@@ -718,7 +697,7 @@ mod tests {
         }
         // The role `operator` alone does not allow writes to other buckets.
         table
-            .add_certificate("ops", grant(Role::Operator), 1, None)
+            .add_certificate("ops", grant(Role::Operator), 1)
             .unwrap();
         let ops = table.holder_of_certificate("ops", 1).unwrap();
         assert!(ops.check(&write_to(&["quorate.cluster"])).is_ok());
@@ -729,7 +708,7 @@ mod tests {
     fn an_unlimited_operator_can_list_the_buckets() {
         let can_list = |grant: Grant| {
             let mut table = AccessTable::default();
-            table.add_certificate("ops", grant, 1, None).unwrap();
+            table.add_certificate("ops", grant, 1).unwrap();
             let ops = table.holder_of_certificate("ops", 1).unwrap();
             ops.check(&Request::Buckets).is_ok()
         };

@@ -10,6 +10,10 @@ use crate::arbitrary::*;
 /// The last second of the year 9999, which is the latest time that RFC 3339 can express.
 const YEAR_9999_S: u64 = 253_402_300_799;
 
+/// How long before its expiry a CA is reported. A rotation involves every node and client, so this
+/// is twice the notice for a certificate. The alert `QuorateCaExpiring` uses the same period.
+const CA_WARNING_S: u64 = 60 * 86_400;
+
 /// The validity of a certificate, in seconds since the Unix epoch. All fields are 0 if it is
 /// unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -22,6 +26,8 @@ pub struct CertificateValidity {
     pub until_s: u64,
     /// Time at which renewal is due.
     pub renew_s: u64,
+    /// Expiry time of the CA that issued the certificate, inclusive. Renewals do not extend it.
+    pub ca_until_s: u64,
 }
 
 impl CertificateValidity {
@@ -34,7 +40,29 @@ impl CertificateValidity {
     /// The last second in which it is valid, as text: in UTC and RFC 3339 format.
     #[must_use]
     pub fn until_text(&self) -> String {
-        let until = Duration::from_secs(self.until_s.min(YEAR_9999_S));
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + until).to_string()
+        rfc3339(self.until_s)
     }
+
+    /// Whether the CA should be rotated at time `now_s`, because it expires soon or has expired.
+    #[must_use]
+    pub fn is_ca_expiring(&self, now_s: u64) -> bool {
+        self.ca_until_s > 0 && now_s.saturating_add(CA_WARNING_S) >= self.ca_until_s
+    }
+
+    /// Whether the certificate lasts as long as its CA, so that a renewal cannot extend it.
+    #[must_use]
+    pub fn is_capped_by_ca(&self) -> bool {
+        self.ca_until_s > 0 && self.until_s >= self.ca_until_s
+    }
+
+    /// The last second in which the CA is valid, in UTC and RFC 3339 format.
+    #[must_use]
+    pub fn ca_until_text(&self) -> String {
+        rfc3339(self.ca_until_s)
+    }
+}
+
+fn rfc3339(time_s: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(time_s.min(YEAR_9999_S));
+    humantime::format_rfc3339_seconds(time).to_string()
 }

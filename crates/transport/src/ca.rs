@@ -14,7 +14,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
@@ -471,6 +471,12 @@ impl CertificateAuthority {
     pub fn has_signed(&self, certificate: &Certificate) -> bool {
         let signer = self.signer.as_ref();
         signer.is_some_and(|signer| certificate.is_issued_by(&signer.certificate_pem))
+    }
+
+    /// When the signing CA expires, which caps all its certificates. `None` for an external CA.
+    #[must_use]
+    pub fn expiry(&self) -> Option<SystemTime> {
+        self.signer.as_ref().map(|signer| signer.expires.into())
     }
 
     /// Whether certificates are signed elsewhere.

@@ -24,7 +24,7 @@ mod renewal;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::CertificateValidity;
-use quorate_transport::Validity;
+use quorate_transport::Credentials;
 
 pub use files::{CertificatePaths, replace_file};
 pub use quorate_transport::{Certificate, CertificateAuthority, Identity, PeerName, PendingKey};
@@ -34,13 +34,15 @@ pub use manager::{CertificateHandle, CertificateManager};
 pub use renewal::renew_all;
 
 /// Converts the validity of a certificate to the form used in messages: when it was issued, when it
-/// expires, and when it should be renewed.
+/// expires, when it should be renewed, and when its CA expires.
 #[must_use]
-pub fn times(validity: Validity) -> CertificateValidity {
+pub fn times(credentials: &Credentials) -> CertificateValidity {
+    let validity = credentials.validity();
     CertificateValidity {
         since_s: seconds(validity.since),
         until_s: seconds(validity.until),
         renew_s: seconds(validity.renew_from()),
+        ca_until_s: credentials.ca_expiry().map_or(0, seconds),
     }
 }
 

@@ -121,7 +121,7 @@ impl CertificateManager {
         ca_dir: Option<PathBuf>,
     ) -> (Self, CertificateHandle) {
         let (sender, commands) = mpsc::channel(REQUESTS_WAITING_MAX);
-        let (times_sender, times_receiver) = watch::channel(times(credentials.validity()));
+        let (times_sender, times_receiver) = watch::channel(times(credentials));
         let manager = CertificateManager {
             node,
             id,
@@ -236,8 +236,10 @@ impl CertificateManager {
     }
 
     fn publish(&self, credentials: &Credentials) {
-        let times = times(credentials.validity());
-        if self.times.send_replace(times) != times {
+        let times = times(credentials);
+        let previous = self.times.send_replace(times);
+        // A new CA file may change only the CA's expiry.
+        if previous.since_s != times.since_s || previous.until_s != times.until_s {
             let until = times.until_text();
             tracing::info!(
                 target: audit::TARGET,

@@ -163,10 +163,7 @@ fn a_renewal_over_the_network_keeps_connections_open() {
         assert_eq!(valid(&renewed.await.unwrap()), DAY);
         assert_eq!(valid(&certificates.show(&node.spec).await.unwrap()), DAY);
         assert_eq!(valid(&node.handle.times()), DAY);
-        assert_eq!(
-            valid(&quorate_trust::times(load(&node.files).validity())),
-            DAY
-        );
+        assert_eq!(valid(&quorate_trust::times(&load(&node.files))), DAY);
         assert_ne!(text(&node.files.key), old_key);
 
         under_way.send("on and on").unwrap();

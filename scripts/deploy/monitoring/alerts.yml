@@ -188,6 +188,18 @@ groups:
             node cannot connect to its peers.
           runbook_url: docs/operating/certificates.md#renew-certificates
 
+      - alert: QuorateCaExpiring
+        # One alert for all nodes and gateways. A gateway reports 0 until it has connected.
+        expr: min(quorate_ca_expiration_timestamp_seconds > 0) - time() < 60 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster CA expires in {{ $value | humanizeDuration }}
+          description: >-
+            All certificates of this CA expire with it, even if they are renewed. Rotate the CA.
+            quorate_ca_expiration_timestamp_seconds shows which nodes and gateways still use it.
+          runbook_url: docs/operating/certificates.md#rotate-the-ca
+
       - alert: QuorateBackupFailing
         # No node could make a backup, or the latest one is old or partial. If you set
         # backup_interval to more than 12 hours, raise the limit of one day.

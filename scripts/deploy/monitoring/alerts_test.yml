@@ -65,6 +65,34 @@ tests:
           - labels: '{alertname="QuorateNodeUnhealthy", instance="node-1"}'
             value: 1
 
+  # The CA has 60 days left after 30 minutes. It is rotated on the node after an hour, and on
+  # gateway-1 after two. gateway-2 has not connected.
+  - interval: 1m
+    input_series:
+      - series: quorate_ca_expiration_timestamp_seconds{instance="node-1"}
+        values: 5185800x60 315360000x70
+      - series: quorate_ca_expiration_timestamp_seconds{instance="gateway-1"}
+        values: 5185800x120 315360000x10
+      - series: quorate_ca_expiration_timestamp_seconds{instance="gateway-2"}
+        values: 0x130
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - labels: '{alertname="QuorateCaExpiring"}'
+            value: 1
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples:
+          - labels: '{alertname="QuorateCaExpiring"}'
+            value: 1
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 130m
+        exp_samples: []
+
   # The latest backup is partial for an hour, and the next one is complete.
   - interval: 1m
     input_series:

@@ -193,7 +193,7 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
                 "Client certificate expiring: {} is valid until {}. Run `quorate certificates \
                  renew --offline` on the machine with the CA key.",
                 own.name().identity,
-                quorate_trust::times(own.validity()).until_text()
+                quorate_trust::times(&own).until_text()
             ),
         )
     })
@@ -234,8 +234,23 @@ fn print_expiry(files: &CertificatePaths, authority: &CertificateAuthority) -> R
         return Ok(());
     }
     let new = Certificate::read(&files.certificate).map_err(Failure::new)?;
-    let until = quorate_trust::times(new.validity).until_text();
+    let until = humantime::format_rfc3339_seconds(new.validity.until);
     output::line(&format!("The certificate expires at {until}."))
+}
+
+/// Tells the operator if the CA's expiry has cut the lifetime `valid` of a renewal short.
+fn remark_if_capped(authority: &CertificateAuthority, valid: Duration) {
+    let Some(expiry) = authority.expiry() else {
+        return;
+    };
+    let remaining = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+    if valid > remaining {
+        output::remark(&format!(
+            "Certificate validity capped at the CA's expiry, {}. Renewals cannot extend it; \
+             rotate the CA before then.",
+            humantime::format_rfc3339_seconds(expiry)
+        ));
+    }
 }
 
 /// Renews a certificate on disk. Returns its identity.
@@ -356,6 +371,7 @@ impl RenewArgs {
             paths.push(path);
         }
         remark_if_external(&ca);
+        remark_if_capped(&authority, valid);
         match format {
             Format::Json => output::json(&serde_json::json!({ "files": paths })),
             Format::Table => Ok(()),
@@ -408,6 +424,9 @@ impl RenewArgs {
             Ok(found)
         })?;
         print(&found, format)?;
+        if found.iter().any(|state| state.renewed) {
+            remark_if_capped(&authority, valid);
+        }
         Failure::reported_unless(found.iter().all(|found| found.error.is_none()))
     }
 }
@@ -530,13 +549,10 @@ impl IssueArgs {
     /// Writes the files of a client, and adds its roles to the access table.
     async fn enroll(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
         let now_s = access::now_s();
-        // Only an explicit --validity also ends the roles, because renewals do not extend them.
-        let explicit = self.validity.valid()?;
-        let expires_s = explicit.map(|valid| now_s.saturating_add(valid.as_secs()));
         // First check the name and the roles with an empty table. The cluster's table is changed
         // last. So if a step fails, an existing certificate with this name keeps its roles.
         AccessTable::default()
-            .add_certificate(&self.name, self.grant.grant(), now_s, expires_s)
+            .add_certificate(&self.name, self.grant.grant(), now_s)
             .map_err(Failure::new)?;
         let client = self.cluster.connect().await?;
         let generation = generation::for_client(&client, &self.name).await?;
@@ -544,7 +560,7 @@ impl IssueArgs {
         quorate_server::issue_client(ca, &self.name, generation, valid, &layout, &self.dir)
             .map_err(Failure::new)?;
         access::change(&client, |table| {
-            table.enroll_certificate(&self.name, generation, self.grant.grant(), now_s, expires_s)
+            table.enroll_certificate(&self.name, generation, self.grant.grant(), now_s)
         })
         .await
     }

@@ -1,7 +1,7 @@
 //! The admin API: raw protocol requests, cluster status, ring layout and repairs.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_protocol::{
     ApplyLayoutRequest, BootstrapThrottle, ClusterStatus, NodeLayoutStatus, RepairRequest,
@@ -86,6 +86,13 @@ impl Client {
             cross_region_retries: self.shared.metrics.cross_region_retries.get(),
             is_failed_over: self.shared.regions().is_failed_over(),
         }
+    }
+
+    /// When the CA that issued this client's current certificate expires. `None` for an in-process
+    /// client.
+    #[must_use]
+    pub fn ca_expiry(&self) -> Option<SystemTime> {
+        self.quic()?.credentials().ca_expiry()
     }
 
     /// Asks a node for its name, the layout, and whether it is ready.

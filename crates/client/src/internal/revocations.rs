@@ -91,7 +91,7 @@ impl Client {
         self.quic()?.own_revocation()
     }
 
-    fn quic(&self) -> Option<&Endpoint> {
+    pub(super) fn quic(&self) -> Option<&Endpoint> {
         match &self.shared.transport {
             Transport::Quic(endpoint) => Some(endpoint),
             Transport::InProcess(_) => None,

@@ -12,6 +12,7 @@ fn golden() -> Vec<(CertificateMessage, &'static str)> {
         since_s: 1,
         until_s: 300,
         renew_s: 200,
+        ca_until_s: 400,
     };
     vec![
         (ask(CertificateRequest::Show), "0d9201a453686f77"),

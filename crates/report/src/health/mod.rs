@@ -3,9 +3,12 @@
 pub(crate) mod availability;
 pub(crate) mod backups;
 pub(crate) mod buckets;
+mod certificates;
 pub(crate) mod expired;
 pub(crate) mod overload;
 pub(crate) mod redis;
+pub(crate) mod redundancy;
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,7 +154,9 @@ pub(crate) fn warnings(
     warnings.extend(backups::late(nodes));
     warnings.extend(backups::degraded(nodes));
     warnings.extend(clocks(nodes, now_s));
+    warnings.extend(certificates::ca_expiring(nodes));
     warnings.extend(secrets(status));
+    warnings.extend(settings::mismatches(status, &machines));
     let copies = status
         .non_members
         .iter()
@@ -278,18 +283,7 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
     }
     let overload = reported.traffic.overload.iter();
     warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
-    let certificate = &reported.certificate;
-    if certificate.is_due(reported.clock_s) {
-        warnings.push(Warning::for_node(
-            WarningCode::CertificateExpiring,
-            name,
-            format!(
-                "Certificate expiring on {name}: connections will fail after {}. Run `quorate \
-                 certificates renew` on the machine with the CA key.",
-                certificate.until_text()
-            ),
-        ));
-    }
+    warnings.extend(certificates::renewal_due(name, reported));
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
         warnings.push(Warning::for_node(
             WarningCode::DiskSlow,

@@ -72,6 +72,7 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
         since_s: NOW - 100,
         until_s: NOW + 100,
         renew_s,
+        ca_until_s: 2 * NOW,
     };
     let warnings = warnings_of(|status| {
         for (node, renew_s) in status.nodes.iter_mut().zip([NOW + 60, NOW]) {
@@ -83,6 +84,31 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
         Code::CertificateExpiring,
         &["node-2"],
         &["after 20", "certificates renew"],
+    );
+}
+
+#[test]
+fn an_expiring_ca_is_one_warning_that_replaces_those_of_capped_certificates() {
+    const DAY: u64 = 86_400;
+    let with_days_left = |days: [u64; 3]| {
+        warnings_of(|status| {
+            for (node, days) in status.nodes.iter_mut().zip(days) {
+                let until_s = NOW + days * DAY;
+                node.certificate = CertificateValidity {
+                    since_s: NOW - 100 * DAY,
+                    until_s,
+                    renew_s: until_s - 30 * DAY,
+                    ca_until_s: until_s,
+                };
+            }
+        })
+    };
+    assert_eq!(with_days_left([61, 61, 61]), []);
+    assert_warning(
+        &with_days_left([60, 3_650, 10]),
+        Code::CaExpiring,
+        &["node-1", "node-3"],
+        &["2 of 3 nodes", "after 2027-01-25T", "Rotate the CA"],
     );
 }
 

@@ -58,6 +58,18 @@ warning_codes! {
     /// The cluster has no node in the regions of a bucket.
     BucketWithoutReplicas: Critical,
 
+    // Redundancy
+    /// Nodes were removed, and a region no longer tolerates the loss of one.
+    UnderReplicated: Warning,
+    /// Nodes on one host are declared as different machines.
+    SharedHost: Warning,
+    /// Replicas are fetching the writes that they missed.
+    NodeCatchingUp: Warning,
+    /// Nodes hold hints for a node that is up.
+    HintsPending: Warning,
+    /// The hints on a node have reached 75% of their size limit.
+    HintsFull: Warning,
+
     // Nodes
     /// A node does not respond.
     NodeDown: Warning,
@@ -79,13 +91,15 @@ warning_codes! {
     MaintenanceOverdue: Warning,
     /// A second process uses the identity of a node.
     DuplicateNode: Warning,
+    /// A setting that must match differs between nodes.
+    SettingsMismatch: Warning,
     /// A running node is not in any layout yet.
     NodeNotJoined: Info,
     /// A node has left the cluster, but is still running.
     NodeRemoved: Info,
 
     // Network and regions
-    /// The queried node cannot reach a node that other nodes reach.
+    /// The queried node cannot reach a node that other nodes or the CLI reach.
     NodePartitioned: Warning,
     /// A node cannot reach some running peers.
     PeerUnreachable: Warning,
@@ -131,6 +145,8 @@ warning_codes! {
     CertificateExpiring: Warning,
     /// The certificate that the CLI uses is due for renewal.
     ClientCertificateExpiring: Warning,
+    /// The CA that issued a node's certificate expires within 60 days.
+    CaExpiring: Warning,
     /// Nodes have different `secret` files and reject each other's contexts.
     SecretMismatch: Critical,
 
@@ -175,8 +191,6 @@ warning_codes! {
     JoiningNodeUnreachable: Warning,
     /// A joining node has an address that other machines cannot reach.
     LoopbackAddress: Warning,
-    /// Nodes on one host are declared as different machines.
-    SharedHost: Warning,
     /// A node is staged as dead, but responds.
     DeadNodeReachable: Warning,
     /// A node moves to another region.
@@ -187,6 +201,8 @@ warning_codes! {
     TooFewPartitions: Warning,
     /// A region would have fewer machines than the replication factor.
     TooFewMachines: Warning,
+    /// A keyspace would lose replicas, because too few machines remain in a region.
+    FewerReplicas: Warning,
     /// A region would have fewer zones than the replication factor.
     TooFewZones: Warning,
     /// No keyspace would store data in a region.
@@ -227,6 +243,38 @@ warning_codes! {
     ForcedLayoutChange: Critical,
 }
 
+impl WarningCode {
+    /// Whether a rolling restart must wait for this condition to end: some replicas cannot serve
+    /// requests or lack data, so stopping another one could break a quorum.
+    #[must_use]
+    pub fn blocks_restart(self) -> bool {
+        matches!(
+            self,
+            Self::QuorumUnavailable
+                | Self::LayoutQuorumUnavailable
+                | Self::AvailabilityUnknown
+                | Self::NodeCatchingUp
+                | Self::NodeDown
+                | Self::MachineDown
+                | Self::NodeFailed
+                | Self::NodeNotReady
+                | Self::NodeUnhealthy
+                | Self::NodeInactive
+                | Self::NodeRecovering
+                | Self::NodePartitioned
+                | Self::PeerUnreachable
+                | Self::RegionUnreachable
+                | Self::RegionLinkDown
+                | Self::RegionLinkSaturated
+                | Self::DiskFull
+                | Self::CorruptRecords
+                | Self::ClockFault
+                | Self::LayoutChangeBlocked
+                | Self::LayoutOutdated
+        )
+    }
+}
+
 impl fmt::Display for WarningCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
@@ -248,5 +296,20 @@ mod tests {
             assert!(row.starts_with(&expected), "expected {expected}: {row}");
         }
         assert_eq!(rows.next(), None, "unknown code");
+    }
+
+    #[test]
+    fn the_reference_lists_exactly_the_codes_that_block_restarts() {
+        let page = include_str!("../../../../docs/reference/warnings.md");
+        let (_, section) = page.split_once("\n## Rolling restarts\n").unwrap();
+        let list: Vec<&str> = section
+            .lines()
+            .skip_while(|line| !line.starts_with("- "))
+            .take_while(|line| !line.is_empty())
+            .collect();
+        for code in WarningCode::ALL {
+            let is_listed = list.iter().any(|line| line.contains(&format!("`{code}`")));
+            assert_eq!(is_listed, code.blocks_restart(), "{code}");
+        }
     }
 }

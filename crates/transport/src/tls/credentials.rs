@@ -184,6 +184,7 @@ pub struct Credentials {
     pair: Arc<CertifiedKey>,
     name: PeerName,
     validity: Validity,
+    ca_expiry: Option<SystemTime>,
 }
 
 impl fmt::Debug for Credentials {
@@ -339,6 +340,7 @@ impl Credentials {
             pair,
             name,
             validity,
+            ca_expiry: ca_expiry(&authorities, &chain),
         })
     }
 
@@ -355,9 +357,19 @@ impl Credentials {
         self.validity
     }
 
+    /// When the CA that issued the certificate expires, or an intermediate CA between the two if
+    /// that is earlier. Other trusted CAs do not count. `None` if the dates are unreadable.
+    #[must_use]
+    pub fn ca_expiry(&self) -> Option<SystemTime> {
+        self.ca_expiry
+    }
+
     /// Whether both have the same CAs and the same certificate.
     pub(crate) fn is_same(&self, other: &Credentials) -> bool {
-        self.roots.roots == other.roots.roots && self.pair.cert == other.pair.cert
+        // The roots have no dates, so only the expiry shows that a CA certificate was extended.
+        self.roots.roots == other.roots.roots
+            && self.ca_expiry == other.ca_expiry
+            && self.pair.cert == other.pair.cert
     }
 
     pub(crate) fn roots(&self) -> Arc<RootCertStore> {
@@ -374,6 +386,42 @@ fn unusable(source: &PemText, reason: impl fmt::Display) -> CredentialsError {
         file: source.name.clone(),
         reason: reason.to_string(),
     }
+}
+
+/// The time after which none of these CAs validates the chain, whatever the dates of its leaf.
+/// Several CAs validate it if a CA certificate was reissued for the same key.
+fn ca_expiry(
+    authorities: &[CertificateDer<'_>],
+    chain: &[CertificateDer<'_>],
+) -> Option<SystemTime> {
+    authorities
+        .iter()
+        .filter_map(|authority| path_expiry(authority, chain))
+        .max()
+}
+
+/// The earliest expiry of `authority` and the intermediate CAs on the path to it. `None` if the
+/// chain does not lead to this CA.
+fn path_expiry(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> Option<SystemTime> {
+    let anchors = [webpki::anchor_from_trusted_cert(authority).ok()?];
+    let leaf = EndEntityCert::try_from(&chain[0]).ok()?;
+    let path = leaf
+        .verify_for_usage(
+            provider().signature_verification_algorithms.all,
+            &anchors,
+            &chain[1..],
+            UnixTime::now(),
+            KeyUsage::client_auth(),
+            None,
+            None,
+        )
+        .ok()?;
+    let (_, mut expiry) = dates(authority).ok()?;
+    for intermediate in path.intermediate_certificates() {
+        let (_, until) = dates(&intermediate.der()).ok()?;
+        expiry = expiry.min(until);
+    }
+    Some(expiry)
 }
 
 /// Combines the certificate with its key, which is one of those in the file.

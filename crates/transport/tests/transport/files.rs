@@ -289,6 +289,49 @@ fn only_the_key_of_a_signing_request_is_used() {
 }
 
 #[test]
+fn the_ca_expiry_is_that_of_the_path_that_validates_the_certificate() {
+    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+    let ca = |name: &str, year| {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        params
+    };
+    let [root_key, middle_key, other_key, leaf_key] =
+        [(); 4].map(|()| KeyPair::generate().unwrap());
+    let root = |year| ca("root", year).self_signed(&root_key).unwrap().pem();
+    let other = |year| ca("other", year).self_signed(&other_key).unwrap().pem();
+    let root_issuer = Issuer::new(ca("root", 2300), &root_key);
+    let middle = ca("middle", 2200).signed_by(&middle_key, &root_issuer);
+    let middle = middle.unwrap().pem();
+    let name = PeerName {
+        cluster: CLUSTER,
+        identity: client(),
+        generation: 0,
+    };
+    let leaf = CertificateParams::new(vec![name.to_dns().unwrap()])
+        .unwrap()
+        .signed_by(&leaf_key, &Issuer::new(ca("middle", 2200), &middle_key))
+        .unwrap();
+    let chain = leaf.pem() + &middle;
+
+    for (case, trusted, year) in [
+        ("the issuer is trusted", middle.clone(), 2200),
+        ("the intermediate expires first", root(2300), 2200),
+        ("the root expires first", root(2100), 2100),
+        ("an unused CA expires first", other(2100) + &middle, 2200),
+        ("an unused CA expires last", other(2300) + &middle, 2200),
+        ("the root was extended", root(2100) + &root(2150), 2150),
+    ] {
+        let credentials = Credentials::from_pem(trusted, &chain, leaf_key.serialize_pem()).unwrap();
+        let expected = rcgen::date_time_ymd(year, 1, 1).into();
+        assert_eq!(credentials.ca_expiry(), Some(expected), "{case}");
+    }
+}
+
+#[test]
 fn a_certificate_is_renewed_in_its_last_third_and_at_most_a_month_before_its_end() {
     let authority = CertificateAuthority::create(CLUSTER).unwrap();
     for (valid, before) in [(3 * DAY, DAY), (3600 * DAY, 30 * DAY)] {

@@ -1,6 +1,7 @@
 //! Standalone gateway metrics.
 
 use std::sync::{Arc, OnceLock};
+use std::time::UNIX_EPOCH;
 
 use prometheus_client::registry::Registry;
 use quorate_client::Client;
@@ -25,6 +26,8 @@ impl GatewayMetrics {
             client.get().map(Client::failover_stats).unwrap_or_default()
         };
         scraped!(registry, client, {
+            ca_expiration_timestamp_seconds: Gauge = ca_expiry_s(&client).unwrap_or(0),
+                "Expiry time of the CA that issued the certificate, in seconds since the Unix epoch";
             client_region_failovers: Counter = stats(&client).failovers,
                 "Failovers from an unavailable region";
             client_region_failbacks: Counter = stats(&client).failbacks,
@@ -42,4 +45,10 @@ impl GatewayMetrics {
     pub(crate) fn text(&self) -> String {
         text_of(&self.registry)
     }
+}
+
+/// The CA's expiry in seconds since the Unix epoch. `None` until the gateway has connected.
+fn ca_expiry_s(client: &OnceLock<Client>) -> Option<u64> {
+    let expiry = client.get()?.ca_expiry()?;
+    Some(expiry.duration_since(UNIX_EPOCH).ok()?.as_secs())
 }

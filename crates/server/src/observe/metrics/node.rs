@@ -121,6 +121,8 @@ metrics! {
             "Node uptime";
         layout_version: Gauge = now.layout_version,
             "Latest known ring layout version";
+        ca_expiration_timestamp_seconds: Gauge = now.host.certificate.ca_until_s,
+            "Expiry time of the CA that issued the certificate, in seconds since the Unix epoch";
         certificate_expiration_timestamp_seconds: Gauge = now.host.certificate.until_s,
             "Node certificate expiry time, in seconds since the Unix epoch";
         certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
