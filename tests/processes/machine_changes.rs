@@ -81,13 +81,13 @@ impl MachineCluster {
     }
 
     /// Applies the staged changes, and waits until the new layout is in force.
-    fn rebalance(&self) {
+    fn rebalance(&self, flags: &[&str]) {
         let plan = self.cluster.ok(&["cluster", "plan", "-o", "json"]).json();
         let version = plan["version"].to_string();
         let mut apply =
             self.cluster
                 .command(&["cluster", "apply", "--follow", "--version", &version]);
-        let mut apply = Process::start(&mut apply, self.cluster.dir(), "apply");
+        let mut apply = Process::start(apply.args(flags), self.cluster.dir(), "apply");
         assert!(apply.ended(BOUND * self.per_machine.into()).success());
         eprintln!("{}", apply.stdout());
     }
@@ -151,7 +151,7 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
         let staged = machines.change(&["join", &files[0], &files[1], &files[2]]);
         assert_eq!(staged.len(), 3);
         machines.change(&["plan"]);
-        machines.rebalance();
+        machines.rebalance(&[]);
         await_requests();
         let killed_at = recorder.at(Instant::now());
         // The loss of an old machine makes reads depend on the copies of the new ones.
@@ -256,7 +256,7 @@ fn one_command_replaces_or_drains_a_machine() {
 
     let staged = machines.change(&["replace", "machine-3", &file, "--dead"]);
     assert!(staged[0].contains("machine-4 (2 nodes) joins in region local, zone machine-3"));
-    machines.rebalance();
+    machines.rebalance(&[]);
     assert_eq!(machines.shares().len(), 6);
     let progress = machines.change(&["progress"]);
     let rows = progress.iter().filter(|row| row.contains("(2 nodes)"));
@@ -266,7 +266,7 @@ fn one_command_replaces_or_drains_a_machine() {
         machines.change(&["leave", "machine-2"]),
         ["Staged: machine-2 (2 nodes) leaves."]
     );
-    machines.rebalance();
+    machines.rebalance(&["--accept-fewer-replicas"]);
     assert_eq!(machines.shares().len(), 4);
     let value = machines.cluster.ok(&["get", "b", "k"]);
     assert_eq!(value.text().trim(), "value");

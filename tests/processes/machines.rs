@@ -94,7 +94,7 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
         start_machine(&mut cluster, machine);
     }
     (1..=6).for_each(|node| cluster.await_node(node));
-    assert_eq!(warnings(&cluster), Vec::<String>::new());
+    assert!(wait_until(SOON, || warnings(&cluster).is_empty()));
     let agent = http();
     let put = |node: u16, key: &str| {
         let url = cluster.url(node, "b", key);

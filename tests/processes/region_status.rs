@@ -75,6 +75,8 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     assert!(link["lag_ms"].as_u64() >= Some(25), "{link}");
     assert!(link["round_trip_us"].as_u64() >= Some(50_000), "{link}");
     assert!(link["bytes_per_second"].as_u64() > Some(0), "{link}");
+    let is_healthy = || overview()["warnings"] == serde_json::json!([]);
+    assert!(wait_until(TIMEOUT, is_healthy), "{}", overview());
     let well = table("all is well");
     assert!(well.contains("node-3") && well.contains("node-6"), "{well}");
 
@@ -137,6 +139,7 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
         println!("{}", table.text());
         table.text().to_owned()
     };
+    assert!(wait_until(TIMEOUT, || status(EU).contains("Cluster is healthy.")));
     let is_named = |text: &str| text.contains("[region_link_saturated]: Link from region eu to us");
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -157,7 +157,12 @@ fn editing_the_files_undoes_a_false_revocation() {
     cluster.await_node(1);
     cluster.await_node(2);
     run(&cluster, 0, "cluster leave node-3 --dead");
-    complete(&cluster);
+    run(
+        &cluster,
+        0,
+        "cluster apply --version 2 --accept-fewer-replicas",
+    );
+    await_done(&cluster, 2);
     assert_says(&run(&cluster, 0, "get b k --r all"), "kept");
     assert!(accepts_put(&cluster, 1));
 }

@@ -66,7 +66,7 @@ fn install(cluster: &mut Cluster, number: u16, version: Version, restarting: &At
     let mut command = server(cluster, number, version);
     cluster.start_node_as(number, &mut command);
     cluster.await_all();
-    let is_well = || cluster.cli(&["status", "--check"]).code == Some(0);
+    let is_well = || cluster.cli(&["status", "--check-restart"]).code == Some(0);
     assert!(wait_until(BOUND, is_well), "{:?}", cluster.cli(&["status"]));
     restarting.store(0, Ordering::SeqCst);
 }

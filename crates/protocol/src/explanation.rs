@@ -243,6 +243,11 @@ pub struct NodeStatus {
     /// The first few buckets with keys whose counter totals are near their size limit.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub large_counters: Vec<LargeCounterKeys>,
+    /// Whether its hints have reached 75% of the size limit for one target or for all.
+    pub are_hints_full: bool,
+    /// The values of the settings that must match on all nodes, by name.
+    #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
+    pub cluster_settings: BTreeMap<String, String>,
 }
 
 /// The keys of one bucket whose counter totals are near their size limit.

@@ -33,7 +33,7 @@ use crate::value::Value;
 ///
 /// **Until the first release, raise it whenever a row or a message changes.** From then on, it
 /// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
-pub const FORMAT: u32 = 20;
+pub const FORMAT: u32 = 21;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -8,6 +8,7 @@
 //! - [`LayoutProgress`]: rebalance progress, the nodes that stall it, and the [`KeyspacePurge`]
 //!   status of removed regions.
 
+mod addresses;
 mod alteration;
 mod availability;
 #[cfg(test)]
@@ -24,6 +25,7 @@ mod staged;
 mod stalls;
 mod warning;
 
+pub use addresses::{host_of, is_loopback};
 pub use alteration::{STAGED_KEYSPACE_PREFIX, StagedKeyspaceChange};
 pub use availability::{Availability, Outage};
 pub use health::availability::down_nodes_hint;

@@ -7,6 +7,7 @@ use quorate_protocol::{ClusterStatus, NodeLayoutStatus, NodeStatus, NonMember, R
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
+use crate::addresses::host_of;
 use crate::availability::Availability;
 use crate::machines::MachineMap;
 use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
@@ -47,7 +48,7 @@ impl Overview {
     /// seconds since the Unix epoch. Pass 0 if the caller has no clock or is one of the nodes.
     ///
     /// The availability is known at once only in a healthy cluster. Otherwise, it takes the live
-    /// layouts, which are large: see [`Overview::check_availability`].
+    /// layouts and their history, which are large: see [`Overview::check_availability`].
     #[must_use]
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
         let load = replicas_by_node(layout);
@@ -95,7 +96,7 @@ impl Overview {
             .collect();
         nodes.sort_by_key(|node| node.id);
         let regions = regions::overview(&nodes, &links, here);
-        let catching_up = regions::notes(&links);
+        let region_backlogs = regions::notes(&links);
         let last_backup = health::backups::last(&nodes);
         let rejections = health::redis::rejections(&nodes);
         let offenders = health::overload::offenders(&nodes);
@@ -104,12 +105,21 @@ impl Overview {
             0..0,
             regions::warnings(&regions, &links, &status.node, here),
         );
+        let redundancy = health::redundancy::warnings(status, layout);
+        let machines = MachineMap::of(layout.nodes());
+        warnings.extend(Warning::group_by_machine(&redundancy, &machines));
+        // Removed replicas show only in the history, which comes with the live layouts.
+        let availability = if health::redundancy::may_have_reduced_replicas(layout) {
+            None
+        } else {
+            Availability::if_unrestricted(status, layout)
+        };
         Overview {
             cluster: layout.cluster().to_string(),
             layout_version: layout.version(),
             feature_level: layout.feature_level(),
             served_by: status.node.clone(),
-            availability: Availability::if_unrestricted(status, layout),
+            availability,
             warnings,
             nodes,
             regions,
@@ -119,7 +129,7 @@ impl Overview {
                 .chain(revoked_peer_notes(status))
                 .chain(layout_change_note(status, layout))
                 .chain(keyspace_purge::notes(status, layout))
-                .chain(catching_up)
+                .chain(region_backlogs)
                 .chain(last_backup)
                 .chain(rejections)
                 .chain(offenders)
@@ -132,8 +142,9 @@ impl Overview {
         }
     }
 
-    /// Computes the availability, and puts a warning for each outage before all others. Call this
-    /// if [`Overview::availability`] is `None`. `status` is the one that the overview was made of.
+    /// Computes the availability, puts a warning for each outage before all others, and checks for
+    /// removed replicas. Call this if [`Overview::availability`] is `None`, with the same `status`
+    /// as for [`Overview::new`].
     pub fn check_availability(&mut self, status: &ClusterStatus, known: &NodeLayoutStatus) {
         let cut_off = self
             .nodes
@@ -143,7 +154,42 @@ impl Overview {
         let availability = Availability::new(status, known, &cut_off);
         let warnings = health::availability::warnings(&availability, status, &known.live);
         self.warnings.splice(0..0, warnings);
+        self.warnings
+            .extend(health::redundancy::reduced_replicas(known));
         self.availability = Some(availability);
+    }
+
+    /// Reports nodes as isolated instead of down if the caller knows that they are running. Call
+    /// this after [`Overview::check_availability`], which counts partitioned nodes as available.
+    pub fn mark_isolated(&mut self, running: &BTreeSet<String>) {
+        let machines = MachineMap::new(self.nodes.iter().map(|n| (&*n.name, &*n.machine)));
+        let mut isolated = Vec::new();
+        for node in &mut self.nodes {
+            if node.state == NodeState::Down && running.contains(&node.name) {
+                node.state = NodeState::Partitioned;
+                isolated.push(node.name.as_str());
+            }
+        }
+        let (verb, subject) = match isolated.len() {
+            0 => return,
+            1 => ("is", "it"),
+            _ => ("are", "their side of the network partition"),
+        };
+        self.warnings.retain(|warning| {
+            let says_down = matches!(
+                warning.code,
+                WarningCode::NodeDown | WarningCode::MachineDown
+            );
+            !says_down || !warning.nodes.iter().all(|name| running.contains(name))
+        });
+        let message = format!(
+            "{} {verb} isolated: {subject} responds to this client, but not to {}, which collected \
+             this status. Check the network between the nodes.",
+            machines.names(&isolated).join(", "),
+            self.served_by
+        );
+        let warning = Warning::new(WarningCode::NodePartitioned, message);
+        self.warnings.push(warning.with_nodes(&isolated));
     }
 }
 
@@ -239,7 +285,7 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
 fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let others = status.non_members.iter().filter(|node| !node.is_duplicate);
     let notes: Vec<Warning> = others.clone().map(note).collect();
-    let hosts = others.filter_map(|node| Some((&*node.name, node.quic.rsplit_once(':')?.0)));
+    let hosts = others.map(|node| (&*node.name, host_of(&node.quic)));
     if MachineMap::of(layout.nodes()).are_shared() {
         Warning::group_by_machine(&notes, &MachineMap::new(hosts))
     } else {

@@ -45,7 +45,6 @@ pub use config::{
     ValidatedConfig,
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT, RegionLatency};
-pub use host::addresses::{host_of, is_loopback};
 pub use host::start_marker::{StartMarker, StartOutcome};
 pub use observe::log_queue::LogQueue;
 pub use quorate_transport::check_reachable;

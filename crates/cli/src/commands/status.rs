@@ -6,10 +6,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_protocol::{MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, span_text};
 use quorate_report::{
     MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
-    Warning, WarningCode, group_in_order,
+    Warning, WarningCode, group_in_order, host_of,
 };
-use quorate_server::host_of;
+use serde_json::json;
 
+use super::status_view::StatusView;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -19,7 +20,11 @@ use crate::runtime;
 ///
 /// One node collects the status of all others; choose it with --endpoint. Warnings are printed as
 /// `severity[code]: message`, and docs/reference/warnings.md lists the codes. The exit code is 0 if
-/// a node responds. With --check, it is 1 if there is a warning above severity `info`.
+/// a node responds. With --check, it is 1 if there is a warning above severity `info`. Between the
+/// steps of a rolling restart, use --check-restart.
+///
+/// Without --endpoint, if the first node cannot reach a majority, other nodes are queried too, and
+/// the view with the most responding nodes is shown.
 ///
 /// The first warnings report which reads and writes are unavailable at the buckets' default
 /// quorums, and whether layout changes are possible. Only replicas eligible to serve or vote count.
@@ -41,6 +46,10 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     check: bool,
 
+    /// Exit with code 1 while it is unsafe to stop a node, and show only the warnings that say why
+    #[arg(long, conflicts_with_all = ["check", "nodes"])]
+    check_restart: bool,
+
     /// Show one row per node instead of per machine
     #[arg(long)]
     nodes: bool,
@@ -52,8 +61,11 @@ pub(crate) struct StatusArgs {
 impl StatusArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let overview = runtime::block_on(async {
-            let client = self.cluster.connect().await?;
-            let status = client.status().await.map_err(Failure::new)?;
+            let StatusView {
+                client,
+                status,
+                seen_elsewhere,
+            } = StatusView::collect(&self.cluster).await?;
             let now = SystemTime::now().duration_since(UNIX_EPOCH);
             let now_s = now.map_or(0, |since| since.as_secs());
             let mut overview = Overview::new(&status, &client.layout(), now_s);
@@ -66,10 +78,14 @@ impl StatusArgs {
                     )),
                 }
             }
+            overview.mark_isolated(&seen_elsewhere);
             let expiry = super::certificates::expiry_warning(&self.cluster);
             overview.warnings.extend(expiry);
             Ok(overview)
         })?;
+        if self.check_restart {
+            return check_restart(overview, format);
+        }
         match format {
             Format::Json => output::json(&overview)?,
             Format::Table => show(&overview, self.nodes)?,
@@ -78,6 +94,22 @@ impl StatusArgs {
             return Err(Failure::Reported);
         }
         Ok(())
+    }
+}
+
+/// Fails if a warning blocks a rolling restart.
+fn check_restart(mut overview: Overview, format: Format) -> Result<(), Failure> {
+    overview.warnings.retain(|w| w.code.blocks_restart());
+    let blockers = overview.warnings;
+    match format {
+        Format::Json => output::json(&json!({ "warnings": blockers }))?,
+        Format::Table if blockers.is_empty() => output::line("Nothing blocks a node restart.")?,
+        Format::Table => output::warnings(&blockers)?,
+    }
+    if blockers.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Reported)
     }
 }
 

@@ -51,6 +51,7 @@ impl RegionCatchUpState {
 impl AntiEntropy {
     /// Schedules the comparison of everything that this node shares with a node that came up.
     pub(crate) fn compare_soon_with(&mut self, cx: &mut NodeContext, node: NodeId) {
+        self.reconnected.on_peer_up(cx, node);
         if cx.is_in_own_region(node) {
             self.compare_soon(cx, |_, peer| peer == node);
         } else {

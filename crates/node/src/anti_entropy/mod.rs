@@ -20,6 +20,7 @@ pub(crate) mod final_sync;
 pub(crate) mod on_demand;
 mod queue;
 pub(crate) mod reconcile;
+mod reconnects;
 pub(crate) mod roots;
 pub(crate) mod routine;
 pub(crate) mod stream;
@@ -37,6 +38,7 @@ use crate::anti_entropy::catch_up::RegionCatchUpState;
 use crate::anti_entropy::exchange::{Exchange, ExchangePhase};
 use crate::anti_entropy::on_demand::OnDemandRepair;
 use crate::anti_entropy::queue::ExchangeQueue;
+use crate::anti_entropy::reconnects::ReconnectedPairs;
 use crate::anti_entropy::roots::RootComparisonTable;
 use crate::anti_entropy::routine::{RecheckSchedule, VnodePeer};
 use crate::context::NodeContext;
@@ -80,6 +82,7 @@ pub(crate) struct AntiEntropy {
     in_progress: SmallMap<VnodeId, Exchange>,
     roots: RootComparisonTable,
     routine: RecheckSchedule,
+    reconnected: ReconnectedPairs,
     /// Exchanges to begin as soon as possible. The flag says whether the roots are known to differ.
     urgent: ExchangeQueue<bool>,
     /// When to look again for an urgent or requested exchange that can begin. `None` while none of
@@ -256,6 +259,11 @@ impl AntiEntropy {
             || self.catch_up.as_ref().is_some_and(|c| c.includes(with))
     }
 
+    /// The number of vnodes that may still lack writes from a restart or a network partition.
+    pub(crate) fn vnodes_catching_up(&self, cx: &NodeContext) -> usize {
+        self.reconnected.vnodes_catching_up(cx)
+    }
+
     /// Whether an exchange with this node may send or request records now.
     pub(crate) fn has_budget(&self, now: Time, peer: NodeId) -> bool {
         self.paid_until <= now && self.may_request(peer)
@@ -319,6 +327,7 @@ impl AntiEntropy {
         self.urgent.retain(|pair| pairs.contains(pair));
         self.retries.retain(|pair| pairs.contains(pair));
         self.routine.retain(|pair| pairs.contains(&pair));
+        self.reconnected.retain(&pairs);
         cx.last_equal_at.retain(|pair, _| pairs.contains(pair));
         cx.exchanged_with_intact
             .retain(|pair, _| pairs.contains(pair));

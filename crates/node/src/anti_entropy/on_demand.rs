@@ -203,5 +203,8 @@ impl AntiEntropy {
         cx.timeouts.reset_backoff(peer, vnode);
         cx.last_equal_at.insert((vnode, peer), began);
         self.routine.remove((vnode, peer));
+        if cx.peers.get(&peer).is_some_and(|p| p.up_since <= began) {
+            self.reconnected.on_exchange_completed((vnode, peer));
+        }
     }
 }

@@ -157,6 +157,11 @@ impl Node {
             uncovered_buckets: self.cx.buckets.names_with(KeyspaceCoverage::NoReplicas),
             keyspaces,
             has_failed_disk: self.cx.replica.disk_failure().is_some(),
+            are_hints_full: self
+                .cx
+                .replica
+                .are_hints_nearly_full(self.cx.config.limits.hint_bytes_max),
+            cluster_settings: self.cluster_settings(),
         }
     }
 

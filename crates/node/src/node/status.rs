@@ -2,7 +2,7 @@
 //!
 //! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::{
@@ -226,6 +226,7 @@ impl Node {
             missing_value_checks_active: self.cx.replica.keys_to_check() as u64,
             corrupt_keys: self.cx.replica.corrupt_key_count(),
             recovering: self.recovering_vnodes() as u64,
+            catching_up: self.anti_entropy.vnodes_catching_up(&self.cx) as u64,
             bootstrap_partitions: partitions as u64,
             bootstrap_partitions_done: done as u64,
             pending_cleanup: self.membership.cleanups().len() as u64,
@@ -326,6 +327,17 @@ impl Node {
             )
         });
         self.cx.clock_fault().into_iter().chain(secrets).collect()
+    }
+
+    /// The values of the settings that must match on all nodes, by their names in `node.toml`.
+    pub(crate) fn cluster_settings(&self) -> BTreeMap<String, String> {
+        let auto_create = self.cx.config.defaults.auto_create;
+        let limits = &self.cx.config.limits;
+        BTreeMap::from([
+            ("auto_create_buckets".into(), auto_create.to_string()),
+            ("max_siblings".into(), limits.max_siblings.to_string()),
+            ("value_bytes_max".into(), limits.value_bytes_max.to_string()),
+        ])
     }
 
     /// The hints that this node holds, counted for each target node.

@@ -49,6 +49,15 @@ impl<W> Replica<W> {
         &self.hints
     }
 
+    /// Whether the hints for one target, or for all together, use 75% of their limit. `limit` is
+    /// the one for a single target, in bytes. A large hint is rejected well below 100%.
+    pub(crate) fn are_hints_nearly_full(&self, limit: u64) -> bool {
+        let threshold = limit / 4 * 3;
+        let total: u64 = self.hints.values().map(|usage| usage.bytes).sum();
+        total > threshold.saturating_mul(FULL_TARGETS_MAX)
+            || self.hints.values().any(|usage| usage.bytes > threshold)
+    }
+
     /// Stores the changes of a merge as hints for `target`. Pass the result to
     /// [`Replica::wait_for`] before acknowledging the hints.
     ///

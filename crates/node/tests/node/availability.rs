@@ -115,3 +115,38 @@ fn the_status_predicts_that_writes_fail_while_all_nodes_are_waiting() {
     assert_eq!(overview.availability.unwrap().outages[0].failing_writes, 8);
     assert_matches!(c.call_and_wait(0, put(KEY, "v")), Response::Rejected(_));
 }
+
+/// Whether each node reports partitions that are catching up.
+fn catching_up(c: &mut Cluster) -> Vec<bool> {
+    c.nodes
+        .iter_mut()
+        .map(|node| node.maintenance_status().catching_up > 0)
+        .collect()
+}
+
+#[test]
+fn a_returning_node_is_catching_up_until_its_exchanges_complete() {
+    for regions in [["eu", "eu", "eu"], ["eu", "us", "ap"]] {
+        let mut c = Cluster::at_rest_in(&regions, no_maintenance());
+        c.run_for(10 * SECOND);
+        assert_eq!(catching_up(&mut c), [false; 3]);
+
+        c.disconnect(2);
+        c.run_for(SECOND);
+        assert_eq!(catching_up(&mut c), [false; 3]);
+        c.reconnect(2);
+        c.run_without(10 * SECOND, is_exchange);
+        assert_eq!(catching_up(&mut c), [true; 3]);
+        c.run_for(10 * SECOND);
+        assert_eq!(catching_up(&mut c), [false; 3]);
+    }
+}
+
+/// Its replicas agree with each other at once, but lack the other region's writes.
+#[test]
+fn a_returning_region_is_catching_up_until_it_has_compared_with_the_other() {
+    let mut wan = WanCluster::new();
+    wan.heal();
+    assert_eq!(catching_up(&mut wan.c), [true; 6]);
+    wan.drive(20 * SECOND, SECOND / 20, |c| catching_up(c) == [false; 6]);
+}

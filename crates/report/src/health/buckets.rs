@@ -56,7 +56,7 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
 }
 
 /// A note per bucket with keys whose counter totals are near their size limit. It is not a warning,
-/// because a client can cause it, and warnings block rolling upgrades.
+/// because any client could then fail `status --check`.
 pub(crate) fn large_counters(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let mut buckets: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
     for large in status.nodes.iter().flat_map(|node| &node.large_counters) {

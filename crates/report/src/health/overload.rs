@@ -43,7 +43,7 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
 }
 
 /// Notes about the clients that have reached a limit. They are not warnings, because any client
-/// could then fail `status --check`, and so block a rolling restart.
+/// could then fail `status --check`.
 pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<Warning> {
     let mut notes = Vec::new();
     for node in nodes {

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_report::{host_of, is_loopback};
 use quorate_ring::NodeSpec;
 use quorate_trust::replace_file;
 use tokio::sync::watch;
 
-use super::addresses::{host_of, is_loopback};
 use super::open_files;
 
 /// The assumed memory size if detection fails.

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_report::is_loopback;
 use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Identity};
 use serde::Serialize;
@@ -16,7 +17,6 @@ use super::files::{
 use super::init::{addresses, check_name};
 use super::members::Membership;
 use crate::config::settings_of_nodes;
-use crate::host::addresses::is_loopback;
 
 /// The directory with the descriptions of all nodes, beside the CA's key.
 const RECORD: &str = "nodes";

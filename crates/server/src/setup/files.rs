@@ -25,15 +25,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_report::group_in_order;
+use quorate_report::{group_in_order, is_loopback};
 use quorate_ring::{Layout, LayoutError, NodeSpec};
 use quorate_transport::{CaError, CertificateAuthority, Identity, PendingKey};
 use quorate_trust::CertificatePaths;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
-
-use crate::host::addresses::is_loopback;
 
 /// The default validity of certificates: as long as the CA. Without a node that has the CA's key,
 /// nothing renews certificates. A long validity is then better than a cluster whose nodes suddenly

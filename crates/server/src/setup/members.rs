@@ -10,12 +10,12 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use quorate_protocol::NodeLayoutStatus;
+use quorate_report::is_loopback;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::files::{InitError, io_error, read_json};
-use crate::host::addresses::is_loopback;
 
 pub(super) const FILE: &str = "members.json";
 

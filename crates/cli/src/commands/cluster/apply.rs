@@ -9,6 +9,7 @@ use super::outage::apply_layout;
 use super::plan::planned;
 use super::progress;
 use super::refresh::record_change;
+use super::replica_counts::ACCEPT_FEWER_REPLICAS;
 use super::staged::DirectChangeArgs;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -58,8 +59,8 @@ pub(crate) struct ApplyArgs {
     cluster: ClusterArgs,
 }
 
-#[derive(clap::Args)]
-struct AcceptedRisks {
+#[derive(clap::Args, Default)]
+pub(super) struct AcceptedRisks {
     /// Add replicas even if a bucket's read and write quorums would no longer overlap
     #[arg(long)]
     accept_stale_reads: bool,
@@ -67,10 +68,22 @@ struct AcceptedRisks {
     /// Add replicas even if the data to copy exceeds a node's free disk space
     #[arg(long)]
     accept_full_disks: bool,
+
+    /// Remove nodes even if too few machines remain for the replicas that a keyspace has now
+    #[arg(long)]
+    accept_fewer_replicas: bool,
 }
 
 impl AcceptedRisks {
-    fn check(&self, risks: &[Warning]) -> Result<(), Failure> {
+    /// Accepts at most a reduction in replicas.
+    pub(super) fn fewer_replicas(is_accepted: bool) -> AcceptedRisks {
+        AcceptedRisks {
+            accept_fewer_replicas: is_accepted,
+            ..AcceptedRisks::default()
+        }
+    }
+
+    pub(super) fn check(&self, risks: &[Warning]) -> Result<(), Failure> {
         let (mut lines, mut flags) = (Vec::new(), Vec::new());
         for (code, is_accepted, flag) in [
             (
@@ -82,6 +95,11 @@ impl AcceptedRisks {
                 WarningCode::InsufficientDiskSpace,
                 self.accept_full_disks,
                 "--accept-full-disks",
+            ),
+            (
+                WarningCode::FewerReplicas,
+                self.accept_fewer_replicas,
+                ACCEPT_FEWER_REPLICAS,
             ),
         ] {
             let found = Vec::from_iter(risks.iter().filter(|risk| risk.code == code));
@@ -208,10 +226,12 @@ mod tests {
             let accepted = AcceptedRisks {
                 accept_stale_reads: stale,
                 accept_full_disks: full,
+                accept_fewer_replicas: false,
             };
             let passes = |code| accepted.check(&[Warning::new(code, "Risk.")]).is_ok();
             assert_eq!(passes(WarningCode::QuorumOverlapLost), stale);
             assert_eq!(passes(WarningCode::InsufficientDiskSpace), full);
+            assert!(!passes(WarningCode::FewerReplicas));
         }
     }
 }

@@ -7,11 +7,13 @@ use quorate_protocol::{ApplyLayoutRequest, last_region_text};
 use quorate_ring::NodeId;
 use serde_json::json;
 
-use super::losses::last_regions;
+use super::apply::AcceptedRisks;
+use super::losses::{forced_change_warnings, last_regions, losses};
 use super::machines::{live_nodes, named_now};
 use super::outage::apply_layout;
 use super::plan::next_layout;
 use super::refresh::record_change;
+use super::replica_counts::fewer_replicas;
 use super::stranded::revert_stranded_keyspaces;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -32,6 +34,10 @@ pub(crate) struct DeclareDeadArgs {
     /// Proceed even if acknowledged writes on these nodes may be lost. Never restart these nodes
     #[arg(long)]
     accept_loss: bool,
+
+    /// Proceed even if too few machines remain for the replicas that a keyspace has now
+    #[arg(long)]
+    accept_fewer_replicas: bool,
 
     /// Proceed even if a bucket's numeric quorum exceeds the new replica count
     #[arg(long)]
@@ -88,9 +94,14 @@ impl DeclareDeadArgs {
                 alterations: Vec::new(),
             };
             let reverted = revert_stranded_keyspaces(&known, &mut apply);
+            let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
+            // Accepting the loss of data includes the loss of replicas.
+            if forced_change_warnings(newest, &apply, &status, losses(&known, &apply)).is_empty() {
+                AcceptedRisks::fewer_replicas(self.accept_fewer_replicas)
+                    .check(&fewer_replicas(&known, &next))?;
+            }
             // With both flags, the node skips this check and expects the buckets to be dropped.
             if self.override_buckets && self.accept_loss {
-                let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
                 let leaving = last_regions(&client, &known, &next, &apply).await?.leaving;
                 if !leaving.is_empty() {
                     return Err(Failure::new(last_region_text(leaving)));

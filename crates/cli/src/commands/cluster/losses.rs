@@ -92,9 +92,26 @@ pub(super) async fn last_regions(
     Ok(DataLossReport { warnings, leaving })
 }
 
+/// Returns the reasons why the change requires `--accept-loss`. Empty if it does not.
+pub(super) fn forced_change_warnings(
+    current: &Layout,
+    apply: &ApplyLayoutRequest,
+    status: &ClusterStatus,
+    losses: PartitionLossCounts,
+) -> Vec<Warning> {
+    let members = current.nodes();
+    let remaining = members.iter().filter(|node| !apply.dead.contains(&node.id));
+    if !losses.is_none() || remaining.count() <= members.len() / 2 {
+        return describe_losses(current, apply, losses);
+    }
+    unrecovered_voters(current, apply, status)
+        .into_iter()
+        .collect()
+}
+
 /// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which
 /// count only in a forced change.
-pub(super) fn unrecovered_voters(
+fn unrecovered_voters(
     current: &Layout,
     apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
@@ -126,7 +143,7 @@ pub(super) fn unrecovered_voters(
 }
 
 /// Returns warnings about lost data, for the operator who is about to apply the layout.
-pub(super) fn describe_losses(
+fn describe_losses(
     current: &Layout,
     apply: &ApplyLayoutRequest,
     losses: PartitionLossCounts,

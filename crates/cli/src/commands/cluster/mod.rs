@@ -15,6 +15,7 @@ mod plan;
 mod progress;
 mod recovery;
 mod refresh;
+mod replica_counts;
 mod stage;
 mod staged;
 mod stranded;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::{ApplyLayoutRequest, ClusterStatus, LiveLayouts, NamedKeyspace};
 use quorate_report::{
-    LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order,
+    LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order, host_of,
+    is_loopback,
 };
 use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
-use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
 use super::cleanups::unfinished_cleanups;
@@ -18,9 +18,10 @@ use super::disk_space::insufficient_space;
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
-use super::losses::{describe_losses, last_regions, losses, unrecovered_voters};
+use super::losses::{forced_change_warnings, last_regions, losses};
 use super::machines::{describe, probe_joining};
 use super::recovery::is_recovery;
+use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas};
 use super::staged::{DirectChangeArgs, StagedChanges};
 use super::stranded::revert_stranded_keyspaces;
 use crate::commands::bucket::all_buckets;
@@ -173,10 +174,12 @@ pub(super) async fn planned(
     let keyspaces = keyspace_plans(client, &transition).await?;
     // Neither new buckets nor replication risks may delay a recovery from node loss.
     let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
+    let reductions = fewer_replicas(&known, &next);
     let keyspace_warnings = [
         reverted,
         keyspace_warnings(&keyspaces),
         too_few_machines(&next, &known.keyspaces),
+        reductions.clone(),
     ]
     .concat();
     let mut warnings = [keyspace_warnings.clone(), warnings].concat();
@@ -206,14 +209,17 @@ pub(super) async fn planned(
     blockers.extend(unfinished_cleanups(&known, &next, &status));
     warnings.extend(blockers.iter().cloned());
     let losses = losses(&known, &apply);
-    let left = current.nodes().len() - apply.dead.len();
-    let mut is_forced = !losses.is_none() || left <= current.nodes().len() / 2;
-    if is_forced {
-        warnings.extend(describe_losses(&current, &apply, losses));
-    } else if let Some(warning) = unrecovered_voters(&current, &apply, &status) {
-        warnings.push(warning);
-        is_forced = true;
+    let forced = forced_change_warnings(&current, &apply, &status, losses);
+    let mut risks = replication_risks(checked, &disk_warnings);
+    let mut required_flag = String::new();
+    if !forced.is_empty() {
+        // Accepting the loss of data includes the loss of replicas.
+        required_flag = " --accept-loss".to_owned();
+    } else if !reductions.is_empty() {
+        required_flag = format!(" {ACCEPT_FEWER_REPLICAS}");
+        risks.extend(reductions);
     }
+    warnings.extend(forced);
     let plan = plan_id(&apply, &last_regions.leaving, checked)?;
     let machines = MachineMap::of(current.nodes().iter().chain(next.nodes()));
     let mut summary = describe(current.nodes(), staged.changes.iter());
@@ -222,15 +228,14 @@ pub(super) async fn planned(
         leaving_buckets: last_regions.leaving,
         summary,
         apply_args: format!(
-            "--version {} --plan {plan}{}{}",
+            "--version {} --plan {plan}{required_flag}{}",
             next.version(),
-            if is_forced { " --accept-loss" } else { "" },
             direct.describe()
         ),
         is_direct: !direct.describe().is_empty(),
         plan,
         blockers: Warning::group_by_machine(&blockers, &machines),
-        risks: replication_risks(checked, &disk_warnings),
+        risks,
         partitions_lost: losses.gone,
         partitions_at_risk: losses.uncertain,
         warnings: Warning::group_by_machine(&warnings, &machines),

@@ -1,0 +1,107 @@
+//! Chooses the node whose view of the cluster `quorate status` shows.
+//!
+//! A node on the minority side of a network partition sees an outage that most clients do not have.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use quorate_client::Client;
+use quorate_protocol::ClusterStatus;
+use quorate_ring::NodeSpec;
+use tokio::time::timeout;
+
+use crate::failure::Failure;
+use crate::options::ClusterArgs;
+
+/// The maximum number of other nodes to query. Each of them queries the whole cluster.
+const ALTERNATIVES_MAX: usize = 5;
+
+/// The time to connect to another node and get its status, which it collects within about a second.
+/// During a real outage, this delays the command.
+const ALTERNATIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The cluster status according to one node.
+pub(super) struct StatusView {
+    /// A client that sends its requests to that node.
+    pub(super) client: Client,
+    pub(super) status: ClusterStatus,
+    /// The names of the nodes that responded in the other views, and so are running.
+    pub(super) seen_elsewhere: BTreeSet<String>,
+}
+
+impl StatusView {
+    /// Queries the first reachable node. If it reaches no majority and the user has not chosen it
+    /// with `--endpoint`, also queries other nodes, and returns the view with the most members.
+    pub(super) async fn collect(cluster: &ClusterArgs) -> Result<StatusView, Failure> {
+        let mut best = StatusView::query(cluster.clone()).await?;
+        if !cluster.endpoints.is_empty() || best.has_majority() {
+            return Ok(best);
+        }
+        let mut queries = FuturesUnordered::new();
+        for address in best.alternatives() {
+            let node = ClusterArgs {
+                config: cluster.config.clone(),
+                endpoints: vec![address],
+                client_region: None,
+            };
+            queries.push(timeout(ALTERNATIVE_TIMEOUT, StatusView::query(node)));
+        }
+        let mut seen_elsewhere = BTreeSet::new();
+        while let Some(result) = queries.next().await {
+            // The status already reports a node that does not respond.
+            let Ok(Ok(mut other)) = result else {
+                continue;
+            };
+            if other.responding_members() > best.responding_members() {
+                std::mem::swap(&mut best, &mut other);
+            }
+            seen_elsewhere.extend(other.status.nodes.into_iter().map(|node| node.name));
+            if best.has_majority() {
+                break;
+            }
+        }
+        best.seen_elsewhere = seen_elsewhere;
+        Ok(best)
+    }
+
+    async fn query(cluster: ClusterArgs) -> Result<StatusView, Failure> {
+        let client = cluster.connect().await?;
+        let status = client.status().await.map_err(Failure::new)?;
+        Ok(StatusView {
+            client,
+            status,
+            seen_elsewhere: BTreeSet::new(),
+        })
+    }
+
+    fn has_responded(&self, node: &NodeSpec) -> bool {
+        self.status.nodes.iter().any(|seen| seen.id == node.id.0)
+    }
+
+    fn responding_members(&self) -> usize {
+        let layout = self.client.layout();
+        let members = layout.nodes().iter();
+        members.filter(|node| self.has_responded(node)).count()
+    }
+
+    fn has_majority(&self) -> bool {
+        self.responding_members() > self.client.layout().nodes().len() / 2
+    }
+
+    /// The addresses of some members that did not respond. They are on different machines, and
+    /// spread over the layout, because neighbours tend to fail together.
+    fn alternatives(&self) -> Vec<String> {
+        let layout = self.client.layout();
+        let mut machines = BTreeSet::new();
+        let mut addresses = Vec::new();
+        for node in layout.nodes() {
+            if !self.has_responded(node) && machines.insert(node.machine_name()) {
+                addresses.push(node.quic.clone());
+            }
+        }
+        let step = addresses.len().div_ceil(ALTERNATIVES_MAX).max(1);
+        addresses.into_iter().step_by(step).collect()
+    }
+}

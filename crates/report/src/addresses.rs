@@ -1,0 +1,17 @@
+//! The hosts of `host:port` addresses.
+
+use std::net::IpAddr;
+
+/// The host of an address `host:port`.
+#[must_use]
+pub fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Whether an address is a loopback address, which only this machine can reach.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
+    let host = host_of(address);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}

@@ -1,0 +1,302 @@
+//! Redundancy checks: conditions under which losing one node is unsafe, although all nodes are up.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{ClusterStatus, NodeLayoutStatus};
+use quorate_ring::{Layout, NodeSpec};
+
+use crate::addresses::{host_of, is_loopback};
+use crate::machines::MachineMap;
+use crate::warning::{Warning, WarningCode};
+
+/// The fewest replicas of which a majority remains after the loss of one.
+const FAULT_TOLERANT_REPLICAS: usize = 3;
+
+/// The maximum number of nodes whose figures one message lists.
+const NAMED_MAX: usize = 3;
+
+/// Runs the checks that need no layout history.
+pub(crate) fn warnings(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
+    let mut warnings = shared_hosts(layout);
+    warnings.extend(catching_up(status));
+    warnings.extend(pending_hints(status));
+    warnings.extend(full_hint_stores(status));
+    warnings
+}
+
+/// Whether [`reduced_replicas`] can find anything for this layout.
+pub(crate) fn may_have_reduced_replicas(layout: &Layout) -> bool {
+    layout.version() > 1 && small_regions(layout).next().is_some()
+}
+
+fn small_regions(layout: &Layout) -> impl Iterator<Item = &str> {
+    layout
+        .regions()
+        .filter(|region| layout.machines(region) < FAULT_TOLERANT_REPLICAS)
+}
+
+/// Warns about each region that no longer tolerates the loss of a node, because nodes were removed.
+///
+/// A region that never had more machines is small on purpose. So is one whose keyspaces have a
+/// replication factor that fits its machines.
+pub(crate) fn reduced_replicas(known: &NodeLayoutStatus) -> Vec<Warning> {
+    let layout = known.live.newest();
+    let mut warnings = Vec::new();
+    for region in small_regions(layout) {
+        let machines = layout.machines(region);
+        let machines_max = known
+            .history
+            .iter()
+            .map(|past| count_machines(&past.nodes, region))
+            .fold(machines, usize::max);
+        if machines_max == machines {
+            continue;
+        }
+        let mut reduced = Vec::new();
+        for named in &known.keyspaces {
+            let replication = layout.replication(&named.keyspace);
+            if !named.keyspace.is_of_cluster()
+                && replication.covers(region)
+                && usize::from(replication.n) > machines
+            {
+                reduced.push(format!(
+                    "keyspace {} has {machines} of {} replicas",
+                    named.name, replication.n
+                ));
+            }
+        }
+        if !reduced.is_empty() {
+            let message = format!(
+                "Region {region} cannot lose another node: {}, because nodes were removed. Add \
+                 nodes, or lower the replication factor with `quorate keyspace alter`.",
+                reduced.join(", ")
+            );
+            warnings.push(Warning::new(WarningCode::UnderReplicated, message));
+        }
+    }
+    warnings
+}
+
+fn count_machines(nodes: &[NodeSpec], region: &str) -> usize {
+    let machines: BTreeSet<&str> = nodes
+        .iter()
+        .filter(|node| node.region == region)
+        .map(NodeSpec::machine_name)
+        .collect();
+    machines.len()
+}
+
+/// Warns about each host that the layout treats as several machines. A cluster that runs entirely
+/// on one host is not meant to survive its loss.
+fn shared_hosts(layout: &Layout) -> Vec<Warning> {
+    let mut hosts: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
+    for node in layout.nodes() {
+        if !is_loopback(&node.quic) {
+            hosts.entry(host_of(&node.quic)).or_default().push(node);
+        }
+    }
+    if hosts.len() < 2 {
+        return Vec::new();
+    }
+    let machines = MachineMap::of(layout.nodes());
+    let mut warnings = Vec::new();
+    for (host, nodes) in hosts {
+        let first_machine = nodes[0].machine_name();
+        if nodes.iter().all(|n| n.machine_name() == first_machine) {
+            continue;
+        }
+        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+        let message = format!(
+            "Replicas may share host {host}: {} run there, but count as different machines. \
+             Replace all but one with nodes on other hosts, or enrolled with `--machine \
+             {first_machine}`.",
+            machines.names(&names).join(", ")
+        );
+        warnings.push(Warning::new(WarningCode::SharedHost, message).with_nodes(&names));
+    }
+    warnings
+}
+
+/// One warning for all nodes that are catching up. Both sides of a restored connection report this,
+/// so the node that was away has the most partitions, and comes first.
+fn catching_up(status: &ClusterStatus) -> Option<Warning> {
+    let mut nodes: Vec<_> = status
+        .nodes
+        .iter()
+        .filter(|node| node.maintenance.catching_up > 0)
+        .collect();
+    if nodes.is_empty() {
+        return None;
+    }
+    nodes.sort_by_key(|node| (Reverse(node.maintenance.catching_up), node.uptime_s));
+    let counts: Vec<String> = nodes
+        .iter()
+        .take(NAMED_MAX)
+        .map(|node| format!("{} on {}", node.maintenance.catching_up, node.name))
+        .collect();
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    let message = format!(
+        "Replicas are catching up after a restart or network partition. Partitions left: {}. \
+         Wait before you stop a node.",
+        counts.join(", ")
+    );
+    Some(Warning::new(WarningCode::NodeCatchingUp, message).with_nodes(&names))
+}
+
+/// Warns about each running node for which others hold hints. A hint may be the only copy of a
+/// write, so anti-entropy between the replicas does not replace it.
+fn pending_hints(status: &ClusterStatus) -> Vec<Warning> {
+    let mut by_target: BTreeMap<&str, Vec<(u64, &str)>> = BTreeMap::new();
+    for holder in &status.nodes {
+        for hints in &holder.hints {
+            let holders = by_target.entry(&hints.node).or_default();
+            holders.push((hints.count, &holder.name));
+        }
+    }
+    let mut warnings = Vec::new();
+    for target in &status.nodes {
+        let Some(holders) = by_target.get_mut(target.name.as_str()) else {
+            continue;
+        };
+        holders.sort_by_key(|(count, _)| Reverse(*count));
+        let counts: Vec<String> = holders
+            .iter()
+            .take(NAMED_MAX)
+            .map(|(count, holder)| format!("{count} on {holder}"))
+            .collect();
+        let name = &target.name;
+        let message = format!(
+            "Hinted handoff to {name} is pending. Hints left: {}. If they do not decrease, check \
+             the logs of these nodes.",
+            counts.join(", ")
+        );
+        warnings.push(Warning::for_node(WarningCode::HintsPending, name, message));
+    }
+    warnings
+}
+
+fn full_hint_stores(status: &ClusterStatus) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    for node in status.nodes.iter().filter(|node| node.are_hints_full) {
+        let Some(largest) = node.hints.iter().max_by_key(|hints| hints.bytes) else {
+            continue;
+        };
+        let message = format!(
+            "Hint storage on {} is full or nearly full ({} MiB for {target}). Beyond its limit, \
+             writes get fewer copies. Restore {target}, or remove it from the cluster.",
+            node.name,
+            largest.bytes >> 20,
+            target = largest.node,
+        );
+        warnings.push(Warning::for_node(
+            WarningCode::HintsFull,
+            &node.name,
+            message,
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::PendingHints;
+    use quorate_ring::{ClusterId, LayoutSpec};
+
+    use super::*;
+    use crate::fixtures::{alteration, assert_warning, first, known, nodes, status};
+
+    fn layout_on(hosts: &[&str]) -> Layout {
+        let mut nodes = nodes(&vec!["eu"; hosts.len()]);
+        for (node, host) in nodes.iter_mut().zip(hosts) {
+            node.quic = format!("{host}:{}", node.id.0);
+        }
+        Layout::first(ClusterId(1), LayoutSpec::new(1, nodes)).unwrap()
+    }
+
+    #[test]
+    fn removing_replicas_warns_until_nodes_are_added_or_n_is_lowered() {
+        let three = first(&["eu"; 3]);
+        let one = three.next_altered(nodes(&["eu"]), &[]).unwrap();
+        assert!(may_have_reduced_replicas(&one));
+        assert_warning(
+            &reduced_replicas(&known(&[&three, &one])),
+            WarningCode::UnderReplicated,
+            &[],
+            &["Region eu", "keyspace default has 1 of 3 replicas"],
+        );
+
+        let regrown = one.next_altered(nodes(&["eu"; 3]), &[]).unwrap();
+        assert_eq!(reduced_replicas(&known(&[&three, &one, &regrown])), []);
+        let lowered = one.next_altered(nodes(&["eu"]), &[alteration(1, "eu")]);
+        assert_eq!(
+            reduced_replicas(&known(&[&three, &one, &lowered.unwrap()])),
+            []
+        );
+    }
+
+    #[test]
+    fn a_cluster_that_was_always_small_is_healthy() {
+        let one = first(&["eu"]);
+        let two = one.next_altered(nodes(&["eu"; 2]), &[]).unwrap();
+        assert_eq!(reduced_replicas(&known(&[&one])), []);
+        assert_eq!(reduced_replicas(&known(&[&one, &two])), []);
+    }
+
+    #[test]
+    fn a_shared_host_warns_unless_the_cluster_is_local() {
+        assert_warning(
+            &shared_hosts(&layout_on(&["db1", "db2", "db2"])),
+            WarningCode::SharedHost,
+            &["node-2", "node-3"],
+            &["host db2"],
+        );
+        assert_eq!(shared_hosts(&layout_on(&["db1", "db2", "db3"])), []);
+        assert_eq!(shared_hosts(&layout_on(&["db1", "db1", "db1"])), []);
+        let local = ["127.0.0.1", "127.0.0.1", "127.0.0.2"];
+        assert_eq!(shared_hosts(&layout_on(&local)), []);
+    }
+
+    #[test]
+    fn the_restarted_node_comes_first_among_those_catching_up() {
+        let layout = first(&["eu"; 3]);
+        let mut status = status(&layout);
+        for (node, uptime_s) in status.nodes.iter_mut().zip([900, 2, 900]) {
+            node.maintenance.catching_up = 256;
+            node.uptime_s = uptime_s;
+        }
+        assert_warning(
+            &warnings(&status, &layout),
+            WarningCode::NodeCatchingUp,
+            &["node-2", "node-1", "node-3"],
+            &["256 on node-2, 256 on node-1"],
+        );
+    }
+
+    #[test]
+    fn hints_warn_if_their_target_is_up_or_their_storage_is_full() {
+        let layout = first(&["eu"; 4]);
+        let mut status = status(&layout);
+        status.nodes[0].hints = vec![PendingHints {
+            node: "node-4".to_owned(),
+            count: 70,
+            bytes: 250 << 20,
+        }];
+        assert_warning(
+            &warnings(&status, &layout),
+            WarningCode::HintsPending,
+            &["node-4"],
+            &["70 on node-1"],
+        );
+
+        status.nodes.pop();
+        assert_eq!(warnings(&status, &layout), []);
+        status.nodes[0].are_hints_full = true;
+        assert_warning(
+            &warnings(&status, &layout),
+            WarningCode::HintsFull,
+            &["node-1"],
+            &["250 MiB for node-4"],
+        );
+    }
+}
