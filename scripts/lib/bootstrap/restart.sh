@@ -3,14 +3,14 @@
 
 readonly rollback_hint="To roll back, restore the previous files and binary, and repeat --restart."
 
-# await_health SECONDS HINT…: waits until it is safe to stop a node, and shows what it waits for.
-await_health() {
+# await_safe_restart SECONDS HINT…: waits until it is safe to stop a node, and reports why it waits.
+await_safe_restart() {
     local until=$((SECONDS + $1)) next_report=$((SECONDS + 2)) report
-    until report=$("$quorate" status "${client[@]}" --check 2>&1); do
+    until report=$("$quorate" status "${client[@]}" --check-restart 2>&1); do
         [ $SECONDS -lt $until ] ||
-            die "cluster is not healthy; rolling restart aborted:" "$report" "${@:2}"
+            die "it is not safe to stop a node; rolling restart aborted:" "$report" "${@:2}"
         if [ $SECONDS -ge $next_report ]; then
-            note "waiting up to $((until - SECONDS)) s for the cluster to become healthy:"
+            note "waiting up to $((until - SECONDS)) s until it is safe to stop a node:"
             sed -n -E 's/^(warning|error|critical)/      &/p' <<<"$report" >&2
             next_report=$((SECONDS + 15))
         fi
@@ -45,8 +45,8 @@ other_members_are_ready() {
     done
 }
 
-# Restarts the nodes that an unfinished rollout may have broken. It cannot wait for a healthy
-# cluster first, because these nodes may be the reason why it is unhealthy.
+# Restarts the nodes that an unfinished rollout may have broken. It cannot wait until that is
+# safe, because these nodes may be the reason why it is not.
 recover_rollout() {
     local node touched
     read -ra touched <<<"$(recorded rollout)"
@@ -67,9 +67,9 @@ restart() {
     open_cluster
     [ ! -e "$records/rollout" ] || recover_rollout
     if [ ${#restarted[@]} = 0 ]; then
-        await_health 10
+        await_safe_restart 10
     else
-        await_health $settle_timeout_s "$rollback_hint"
+        await_safe_restart $settle_timeout_s "$rollback_hint"
     fi
     for node in "${all[@]}"; do
         [ "${state[$node]}" != member ] || find_node "$node" ||
@@ -78,7 +78,7 @@ restart() {
     for node in "${all[@]}"; do
         needs_restart "$node" || continue
         restart_node "$node"
-        await_health $settle_timeout_s "$rollback_hint"
+        await_safe_restart $settle_timeout_s "$rollback_hint"
     done
     record binary "$binary"
     rm -f "$records/rollout"

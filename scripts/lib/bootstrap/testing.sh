@@ -26,7 +26,8 @@ write_wrapper() {
     cat >>"$1" <<'END'
 [[ -z $FAIL_STEPS || ! $* =~ $FAIL_STEPS ]] || exit 1
 [[ -n $INTERRUPT_AFTER && $1 != server && $* =~ $INTERRUPT_AFTER ]] || exec "$program" "$@"
-step=$INTERRUPTED_STEPS/$(cksum <<<"$*")
+# Ignore process ids, which differ in each run.
+step=$INTERRUPTED_STEPS/$(sed "s/'end' '[0-9 ]*'//" <<<"$*" | cksum)
 [ ! -e "$step" ] || INTERRUPT_AFTER= exec "$program" "$@"
 touch "$step"
 # Interrupt a layout change while it is in progress.
