@@ -154,6 +154,18 @@ plan_removal() {
     fi
 }
 
+# Fails if the removals in `changes` need --accept-fewer-replicas, and the user has not passed it.
+check_replica_count() {
+    local plan
+    [[ ${#changes[@]} != 0 && -z $accept_fewer_replicas ]] || return 0
+    plan=$("$quorate" cluster plan "${client[@]}" "${changes[@]}" 2>&1) ||
+        die "failed to plan the removal: $plan"
+    grep -q '^To apply, run.* --accept-fewer-replicas' <<<"$plan" || return 0
+    grep -F '[fewer_replicas]' <<<"$plan" >&2
+    die "the removal would reduce the number of replicas; nothing was changed." \
+        "Use --replace, run --add first, or pass --accept-fewer-replicas."
+}
+
 check_arguments() {
     local node count=0
     case $action in add) count=1 ;; replace) count=${#old_nodes[@]} ;; esac
@@ -239,7 +251,11 @@ change() {
     for node in "${old_nodes[@]}"; do
         [ "${state[$node]}" != member ] || plan_removal "$node"
     done
-    case $action in add) start_addition ;; replace) start_replacements ;; esac
+    case $action in
+    add) start_addition ;;
+    remove) check_replica_count ;;
+    replace) start_replacements ;;
+    esac
     for node in "${old_nodes[@]}"; do [ -z "$dead" ] || stop_node "$node"; done
     for node in "${new_nodes[@]}"; do
         await_new_node "$node"
