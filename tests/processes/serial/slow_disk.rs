@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use quorate_tests::{Cluster, disk, http, wait_until};
 
+use crate::common::await_log;
+
 /// The timeout for each step, also on a busy machine.
 const BOUND: Duration = Duration::from_secs(90);
 const CLIENTS: u64 = 8;
@@ -75,6 +77,8 @@ fn a_node_with_a_slow_disk_rejects_writes_and_is_named() {
     let grown = memory(&cluster).expect("it runs") - before;
     println!("{stored} values were stored, and node 3 has grown by {grown} bytes");
     assert!(grown < MEMORY_GROWN_MAX, "grown by {grown} bytes");
+
+    await_log(cluster.node(3), "disk syncs are slow", 1);
 
     // When the disk works again, the node accepts writes.
     std::fs::remove_file(&slow).expect("it is there");

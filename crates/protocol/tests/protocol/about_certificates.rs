@@ -23,7 +23,7 @@ fn golden() -> Vec<(CertificateMessage, &'static str)> {
         ),
         (
             response(CertificateResponse::Current(times)),
-            "0e920181a743757272656e749301cd012cccc8",
+            "0e920181a743757272656e749401cd012cccc8cd0190",
         ),
         (
             response(CertificateResponse::Prepared(bytes.clone())),

@@ -20,11 +20,16 @@ const FAULT_LOG_DELAY: Duration = Duration::from_secs(5);
 /// A thread is saturated if it is busy for this share of the time. Waiting for a core counts too.
 const SATURATED_FROM: f64 = 0.8;
 
+/// The average sync duration from which a disk is logged as slow. A busy hard disk needs a tenth.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
+
 /// The state of this node at the last check.
 #[derive(Default)]
 pub(super) struct HealthLog {
     /// Whether the disk was nearly full at the last check.
     disk_full: bool,
+    /// Whether the disk was logged as slow, and has not recovered since.
+    disk_slow: bool,
     /// Why the node was unhealthy at the last check.
     symptom: Option<Symptom>,
     /// The uptime at the last check, and how long the node's thread had been busy until then.
@@ -52,6 +57,22 @@ impl HealthLog {
             );
         } else {
             tracing::info!(node, free, reserved, "disk space recovered");
+        }
+    }
+
+    /// Logs once when syncs become slow, and once when they take less than half of the threshold.
+    fn log_slow_disk(&mut self, node: &str, sync_time: Duration) {
+        let average_sync_ms = sync_time.as_millis();
+        if !self.disk_slow && sync_time >= SLOW_SYNC {
+            self.disk_slow = true;
+            tracing::warn!(
+                node,
+                average_sync_ms,
+                "disk syncs are slow; check the disk and competing I/O"
+            );
+        } else if self.disk_slow && sync_time < SLOW_SYNC / 2 {
+            self.disk_slow = false;
+            tracing::info!(node, average_sync_ms, "disk sync latency recovered");
         }
     }
 
@@ -181,6 +202,7 @@ impl Driver {
         }
         let (node, faults) = (&self.config.name, self.node.faults());
         self.health.log_full_disk(node, sample);
+        self.health.log_slow_disk(node, stats.sync_time);
         self.health.log_symptom(node, symptom);
         self.health.recovery.log(node, uptime, &status);
         self.health.log_faults(node, uptime, &faults);

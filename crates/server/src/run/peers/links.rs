@@ -201,10 +201,10 @@ async fn keep_dialled(
                     events.push(Event::RejectedAsRevoked);
                 }
                 let reason = reason.to_string();
-                tracing::debug!(node = peer.name, reason, "dial failed");
+                tracing::debug!(peer = peer.name, reason, "dial failed");
                 if away_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
                     tracing::warn!(
-                        node = peer.name,
+                        peer = peer.name,
                         reason,
                         "failed to connect to peer; retrying"
                     );
@@ -277,7 +277,7 @@ async fn dial(
     match endpoint.dial(seen, ExpectedPeer::Node(peer.id.0)).await {
         Ok(connection) => {
             tracing::warn!(
-                node = peer.name,
+                peer = peer.name,
                 configured = peer.quic,
                 found = %seen,
                 "advertised peer address unreachable, using observed address; set `advertise` \
