@@ -56,7 +56,8 @@ fn main() {
 /// Runs one operation. On a counter it is an increment, on a set it adds one of ten elements. On a
 /// map it does both and assigns a text.
 async fn act(client: &Client, kind: Kind, writes: bool, number: u64) -> Result<(), Error> {
-    let (bucket, key) = (kind.to_string(), format!("key-{}", number % KEYS));
+    let bucket = kind.to_string();
+    let key = format!("key-{}", number % KEYS);
     let element = || format!("element-{}", number / KEYS % 10);
     let add = || Operation::Change {
         add: vec![element()],

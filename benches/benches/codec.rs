@@ -24,7 +24,8 @@ fn messages() -> Vec<(&'static str, Message)> {
         timeout_ms: 4_987,
         ..Header::default()
     };
-    let (bucket, key) = ("carts".to_owned(), "a key of usual length".to_owned());
+    let bucket = "carts".to_owned();
+    let key = "a key of usual length".to_owned();
     let value = Value::new(vec![b'x'; VALUE_BYTES]);
     let context = Bytes::from(vec![7; CONTEXT_BYTES]);
     let vnode = VnodeId {

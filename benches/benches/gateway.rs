@@ -67,8 +67,9 @@ fn gets(criterion: &mut Criterion) {
         roles: [Role::Write].into(),
         buckets: vec!["cart*".parse().expect("a pattern")],
     };
-    let token = table.add_token("shop", grant, 0, None, [7; 32]);
-    let token = token.expect("a new name");
+    let token = table
+        .add_token("shop", grant, 0, None, [7; 32])
+        .expect("a new name");
     let limits = Limits {
         requests_per_second_max: 1 << 30,
         bytes_per_second_max: 1 << 40,

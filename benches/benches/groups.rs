@@ -44,8 +44,11 @@ fn main() {
     runtime.block_on(async {
         let config = ClientConfig::load(cluster.client_config()).expect("it was just made");
         let client = Client::connect(config).await.expect("the nodes are ready");
-        let orders = client.ensure_bucket("orders").group_by("/").await;
-        let orders = orders.expect("the bucket is new");
+        let orders = client
+            .ensure_bucket("orders")
+            .group_by("/")
+            .await
+            .expect("the bucket is new");
         let began = Instant::now();
         fill(&orders, keys, |number| format!("ada/{number:08}")).await;
         let rate = keys as f64 / began.elapsed().as_secs_f64();

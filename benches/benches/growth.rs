@@ -12,7 +12,8 @@ fn main() {
     for seed in 0..3 {
         let (stages, violations) = quorate_sim::grow(seed);
         for stage in stages {
-            let (took, megabytes) = (stage.took.as_secs_f64(), stage.bytes as f64 / 1e6);
+            let took = stage.took.as_secs_f64();
+            let megabytes = stage.bytes as f64 / 1e6;
             println!(
                 "seed {seed}: {} after {took:.1} s, {} messages, {megabytes:.1} MB",
                 stage.what, stage.messages

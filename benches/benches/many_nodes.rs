@@ -76,7 +76,9 @@ fn measure(nodes: u16) {
     let seconds = TIME.as_secs();
     let load =
         format!("bench --mix put --rate {PUTS_PER_SECOND} --warmup 0 --seconds {seconds} -o json");
-    let done = cluster.command(&Vec::from_iter(load.split(' '))).output();
+    let done = cluster
+        .command(&load.split(' ').collect::<Vec<_>>())
+        .output();
     let report: Json = serde_json::from_slice(&done.expect("it runs").stdout).expect("a report");
     let per_put = (syncs() - before) as f64 / (PUTS_PER_SECOND * seconds) as f64;
     println!(

@@ -168,10 +168,11 @@ impl Writer {
     fn put_each(&self, keys: &[String]) {
         self.runtime.block_on(async {
             for keys in keys.chunks(IN_FLIGHT) {
-                let puts = keys
+                let puts: JoinSet<_> = keys
                     .iter()
-                    .map(|key| self.bucket.put(key, self.value.clone()));
-                let puts: JoinSet<_> = puts.map(IntoFuture::into_future).collect();
+                    .map(|key| self.bucket.put(key, self.value.clone()))
+                    .map(IntoFuture::into_future)
+                    .collect();
                 for put in puts.join_all().await {
                     put.expect("the value is stored");
                 }

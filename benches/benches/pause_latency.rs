@@ -176,6 +176,8 @@ fn describe<'a>(requests: impl Iterator<Item = &'a RequestSample>) -> String {
         let took = took.get(rank.saturating_sub(1));
         took.map_or(f64::NAN, |took| took.as_secs_f64() * 1e3)
     };
-    let (p50, p99, most) = (at(0.5), at(0.99), at(1.0));
+    let p50 = at(0.5);
+    let p99 = at(0.99);
+    let most = at(1.0);
     format!("{} | {p50:.1} | {p99:.1} | {most:.0}", took.len())
 }

@@ -69,7 +69,8 @@ fn put_all(cluster: &Cluster, node: u16, keys: &[String], bytes: usize) {
 
 /// Waits until a node holds all these keys itself.
 fn await_all(cluster: &Cluster, node: u16, keys: &[String]) {
-    let (agent, began) = (http(), Instant::now());
+    let agent = http();
+    let began = Instant::now();
     for key in keys {
         let url = format!("{}?r=one", cluster.url(node, "b", key));
         while !agent.get(&url).call().is_ok_and(|a| a.status() == 200) {
@@ -100,7 +101,8 @@ fn cut(seconds: u64) {
     put_all(&cluster, 3, &in_ap, 1_000);
     thread::sleep(until.saturating_duration_since(Instant::now()));
 
-    let (healed, before) = (Instant::now(), bytes_between(&network));
+    let healed = Instant::now();
+    let before = bytes_between(&network);
     connect(&network);
     thread::scope(|scope| {
         for node in 1..=9 {

@@ -81,7 +81,9 @@ where
     F: Future<Output = ()> + Send,
 {
     let shared = Arc::new((request, AtomicU64::new(0)));
-    let (before, own, began) = (cpu_of(servers), cpu(), Instant::now());
+    let before = cpu_of(servers);
+    let own = cpu();
+    let began = Instant::now();
     let mut clients = JoinSet::new();
     for _ in 0..IN_FLIGHT {
         let shared = shared.clone();

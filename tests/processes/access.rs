@@ -44,8 +44,8 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
     let again = cluster.cli(&create).expect(1);
     assert!(again.stderr.contains("access revoke shop"), "{again:?}");
 
-    let dir = cluster.dir().join("reader");
-    let dir = dir.to_str().expect("a text");
+    let dir_path = cluster.dir().join("reader");
+    let dir = dir_path.to_str().expect("a text");
     cluster.ok(&["certificates", "issue", "reader", dir, "--role", "read"]);
     let config = format!("{dir}/client.toml");
     let reader = |arguments: &[&str]| -> CommandOutput {

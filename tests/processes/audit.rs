@@ -166,7 +166,14 @@ fn the_outcome_is_unknown_if_the_client_disconnects_first() {
 #[ignore = "slow"]
 fn a_trace_log_has_no_secrets_and_only_bounded_lines() {
     let collector = format!("http://user:hunter2@{}", free_address());
-    let options = ["--log", "trace", "--otlp-endpoint", &collector];
+    let options = [
+        "--log",
+        "trace",
+        "--otlp-endpoint",
+        &collector,
+        "--otlp-sample-percent",
+        "100",
+    ];
     let (mut cluster, redis) = start_redis(1, &options);
     let token = create_token(&cluster, "shop");
     let address = cluster.address(1);
@@ -191,6 +198,8 @@ fn a_trace_log_has_no_secrets_and_only_bounded_lines() {
         let _ = client.forward(Header::default(), drop).await;
     });
     cluster.ok(&["certificates", "renew", "node-1"]);
+    // The export of this request's spans fails, which logs the collector's URL.
+    cluster.ok(&["put", "traced", "k", "x"]);
 
     let mut secrets = vec!["hunter2".to_owned(), token[token.len() - 20..].to_owned()];
     for file in ["node-1/node.key", "node-1/secret"] {

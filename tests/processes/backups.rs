@@ -82,7 +82,8 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     cluster.start_all();
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let storage = ObjectStorage::start(tools);
-    let (keys, ended) = (Keys::default(), AtomicBool::new(false));
+    let keys = Keys::default();
+    let ended = AtomicBool::new(false);
     let mut began = Instant::now();
     let urls: Vec<String> = (1..=3).map(|n| cluster.url(n, "orders", "")).collect();
     let url = |node: u16, key: &str| {
@@ -93,7 +94,8 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);
         for client in 0..3 {
-            let (keys, ended) = (&keys, &ended);
+            let keys = &keys;
+            let ended = &ended;
             scope.spawn(move || write(url, client, keys, ended));
         }
         thread::sleep(Duration::from_secs(1));
@@ -152,8 +154,10 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
     );
     let _ = backup(&["restore", "--from", PLACE, "--cluster", &old]).expect(0);
     let exported = new.cli(&["export", "orders"]).expect(0);
-    let lines = exported.text().lines();
-    let lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+    let lines = exported
+        .text()
+        .lines()
+        .map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
     let restored: BTreeMap<String, serde_json::Value> = lines
         .filter_map(|line| Some((line["key"].as_str()?.to_owned(), line["value"].clone())))
         .collect();
@@ -201,7 +205,8 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     };
     assert!(wait_until(BOUND, || backups() > 4));
     // One of the nodes makes each of them.
-    let (made, seconds) = (backups(), began.elapsed().as_secs() as usize);
+    let made = backups();
+    let seconds = began.elapsed().as_secs() as usize;
     assert!(made <= seconds + 3, "{made} backups in {seconds} s");
     assert!(wait_until(BOUND, || {
         let status = status();
@@ -221,16 +226,23 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
 #[test]
 #[ignore = "needs root"]
 fn a_backup_as_root_uses_the_rights_of_the_directory_owner() {
-    let (place, files) = (tempfile::tempdir(), tempfile::tempdir());
-    let (place, files) = (place.expect("a directory"), files.expect("a directory"));
+    let place = tempfile::tempdir();
+    let files = tempfile::tempdir();
+    let place = place.expect("a directory");
+    let files = files.expect("a directory");
     chown(place.path(), Some(12_345), Some(12_345)).expect("this test needs root");
     let cluster = Cluster::start(1);
     cluster.ok(&["put", "carts", "ada", "milk"]);
     let path = place.path().to_str().expect("text");
-    let created = cluster.cli(&["backup", "create", "--to", path, "-o", "json"]);
-    let created = created.expect(0).json();
-    let key = fs::read_dir(place.path()).expect("a directory").next();
-    let key = key.expect("a folder").expect("a folder");
+    let created = cluster
+        .cli(&["backup", "create", "--to", path, "-o", "json"])
+        .expect(0)
+        .json();
+    let key = fs::read_dir(place.path())
+        .expect("a directory")
+        .next()
+        .expect("a folder")
+        .expect("a folder");
     assert_eq!(key.metadata().expect("a folder").uid(), 12_345);
 
     fs::write(files.path().join("file"), "precious").expect("a file");
@@ -242,15 +254,17 @@ fn a_backup_as_root_uses_the_rights_of_the_directory_owner() {
 }
 
 #[test]
-fn a_restore_takes_the_latest_backup_up_to_a_time() {
+fn a_restore_selects_the_latest_backup_up_to_a_given_time() {
     let cluster = Cluster::start(1);
     let place = cluster.dir().join("backups");
     fs::create_dir(&place).expect("a new directory");
     let place = place.to_str().expect("text").to_owned();
     let back_up = |value: &str| {
         cluster.ok(&["put", "carts", "ada", value]);
-        let created = cluster.cli(&["backup", "create", "--to", &place, "-o", "json"]);
-        let created = created.expect(0).json();
+        let created = cluster
+            .cli(&["backup", "create", "--to", &place, "-o", "json"])
+            .expect(0)
+            .json();
         created["time"].as_str().expect("a time").to_owned()
     };
     let times = ["first", "second", "third"].map(back_up);
@@ -264,7 +278,7 @@ fn a_restore_takes_the_latest_backup_up_to_a_time() {
 
 #[test]
 #[ignore = "waits for half a minute of retries"]
-fn with_a_node_down_a_bucket_fails_alone() {
+fn backup_failures_with_a_node_down_are_isolated_per_bucket() {
     let mut cluster = Cluster::init(3);
     let [manual, scheduled] = ["manual", "scheduled"].map(|name| {
         let place = cluster.dir().join(name);
@@ -277,7 +291,9 @@ fn with_a_node_down_a_bucket_fails_alone() {
             .env("QUORATE_BACKUP_INTERVAL", "3s");
     });
     let cli = |cluster: &Cluster, code, line: &str| {
-        let done = cluster.cli(&Vec::from_iter(line.split(' '))).expect(code);
+        let done = cluster
+            .cli(&line.split(' ').collect::<Vec<_>>())
+            .expect(code);
         println!("$ quorate {line}\n{}{}", done.stderr, done.text());
         done
     };

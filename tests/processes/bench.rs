@@ -18,7 +18,7 @@ fn bench(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
 
 #[test]
 #[ignore = "slow"]
-fn loads_and_failures_are_measured() {
+fn bench_reports_latency_and_failures_per_load() {
     let cluster = Cluster::start(3);
     let own = std::process::id().to_string();
     let loads = ["--in-flight", "1,8", "--rate", "100", "--pids", &own];
@@ -28,8 +28,9 @@ fn loads_and_failures_are_measured() {
     assert_eq!(rows.len(), 1 + 3 * 3, "{table:?}");
     assert!(rows[1].starts_with("1 in flight"), "{table:?}");
 
-    let report = bench(&cluster, &[&loads[..], &["-o", "json"]].concat());
-    let report = report.expect(0).json();
+    let report = bench(&cluster, &[&loads[..], &["-o", "json"]].concat())
+        .expect(0)
+        .json();
     let runs = report["runs"].as_array().expect("runs");
     assert_eq!(runs.len(), 3);
     for run in runs {
@@ -48,7 +49,9 @@ fn loads_and_failures_are_measured() {
     assert!((50..160).contains(&count), "{count}");
 
     let failing = "bench --seconds 1 --warmup 0.2 --mix put --w 9 -o json";
-    let failing = cluster.cli(&Vec::from_iter(failing.split(' '))).expect(1);
+    let failing = cluster
+        .cli(&failing.split(' ').collect::<Vec<_>>())
+        .expect(1);
     let total = &failing.json()["runs"][0]["total"];
     assert!(total["count"] == 0 && total["failed"].as_u64() > Some(0));
     for expected in ["w=9", "no request succeeded"] {
@@ -59,8 +62,7 @@ fn loads_and_failures_are_measured() {
 /// The keys that have siblings now, and the nodes' explanation of each.
 fn explain_siblings(cluster: &Cluster, bucket: &str) -> String {
     let exported = cluster.ok(&["export", bucket]);
-    let lines = exported.text().lines();
-    let keys = lines.filter_map(|line| {
+    let keys = exported.text().lines().filter_map(|line| {
         let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
         let has_siblings = line["siblings"].is_array();
         has_siblings.then(|| line["key"].as_str().expect("a key").to_owned())

@@ -122,7 +122,7 @@ fn a_new_cluster_has_no_ca_warning_even_with_short_lived_certificates() {
 }
 
 #[test]
-fn the_roles_of_a_certificate_have_no_expiry_that_a_renewal_would_miss() {
+fn certificate_role_grants_do_not_expire() {
     let cluster = Cluster::start(1);
     quorate(
         &cluster,

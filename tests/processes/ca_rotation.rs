@@ -46,7 +46,10 @@ fn run_app(dir: &Path, rounds: &AtomicUsize, stop: &AtomicBool) {
 fn reloading(dir: &Path, processes: &[&str], change: impl FnOnce()) {
     let log = |name: &str| fs::read_to_string(dir.join(format!("{name}.log"))).unwrap();
     let reloads = |name: &str| log(name).matches("reloaded certificate files").count();
-    let before = Vec::from_iter(processes.iter().map(|name| (*name, reloads(name))));
+    let before: Vec<_> = processes
+        .iter()
+        .map(|name| (*name, reloads(name)))
+        .collect();
     change();
     for (name, before) in before {
         let has_reloaded = wait_until(START_MAX, || reloads(name) > before);

@@ -16,7 +16,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Runs a command in the cluster's temporary directory, and returns its output.
 #[track_caller]
 pub(crate) fn quorate(cluster: &Cluster, line: &str) -> String {
-    let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+    let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
     let done = run(command.current_dir(cluster.dir())).expect(0);
     done.text().to_owned()
 }
@@ -76,7 +76,8 @@ fn all_commands_honour_the_certificate_lifetime() {
 #[test]
 fn status_warns_before_cli_expires_and_the_ca_key_renews_it_offline() {
     let mut cluster = Cluster::start(1);
-    let (now, warning) = (SystemTime::now(), "[client_certificate_expiring]");
+    let now = SystemTime::now();
+    let warning = "[client_certificate_expiring]";
     assert!(!quorate(&cluster, "status").contains(warning));
     age(&cluster, "cluster/client", "client", 0, now + DAY);
     assert_says(&quorate(&cluster, "status"), warning);
@@ -109,7 +110,7 @@ fn prepare_renews_a_due_certificate_and_stores_no_administrator_key() {
     quorate(&cluster, "certificates create-ca new");
     shell(cluster.dir(), "cp new/ca.pem new/ca.key cluster/ca");
     // Only the volume's own ca.pem trusts the certificate now, as it would trust a forged one.
-    let mut untrusted = cluster.command(&Vec::from_iter(prepare.split(' ')));
+    let mut untrusted = cluster.command(&prepare.split(' ').collect::<Vec<_>>());
     let rejected = run(untrusted.current_dir(cluster.dir())).expect(1);
     assert_says(&rejected.stderr, "untrusted certificate");
     shell(

@@ -46,8 +46,8 @@ fn start_non_member(cluster: &mut Cluster, number: u16) -> i64 {
 fn certificates_are_renewed_under_load_and_no_request_fails() {
     let mut cluster = Cluster::init_as(3, 1, &["--validity", VALID, "--short-lived"]);
     cluster.ok(&["certificates", "renew", "--offline", "--validity", "90d"]);
-    let ca = cluster.client_config().with_file_name("ca");
-    let ca = ca.to_str().expect("a path in text");
+    let ca_path = cluster.client_config().with_file_name("ca");
+    let ca = ca_path.to_str().expect("a path in text");
     cluster.start_all_with(|number, server| {
         if number == 1 {
             server.args(["--ca-dir", ca]);

@@ -125,10 +125,16 @@ fn probes_and_other_tokens_work_at_the_connection_limit() {
         server.env("QUORATE_HTTP_CLIENT_PERCENT", "100");
     });
     let [greedy, light] = ["greedy", "light"].map(|name| token(&cluster, name));
-    let held = Vec::from_iter((0..30).filter_map(|_| connect_http(&cluster, &greedy)));
-    let held_redis = Vec::from_iter((0..30).filter_map(|_| connect_redis(&redis[0], &greedy)));
+    let held: Vec<_> = (0..30)
+        .filter_map(|_| connect_http(&cluster, &greedy))
+        .collect();
+    let held_redis: Vec<_> = (0..30)
+        .filter_map(|_| connect_redis(&redis[0], &greedy))
+        .collect();
     assert_eq!((held.len(), held_redis.len()), (20, 20));
-    let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(cluster.address(1)).unwrap()));
+    let _idle: Vec<_> = (0..100)
+        .map(|_| TcpStream::connect(cluster.address(1)).unwrap())
+        .collect();
 
     for path in ["healthz", "readyz", "metrics", "v1/cluster"] {
         let url = format!("http://{}/{path}", cluster.address(1));
@@ -142,16 +148,23 @@ fn probes_and_other_tokens_work_at_the_connection_limit() {
 
 #[test]
 #[ignore = "slow"]
-fn the_share_of_a_credential_is_configurable_for_all_protocols() {
+fn per_credential_share_is_configurable_for_all_protocols() {
     let (cluster, redis) = Cluster::start_for_redis(1, |server| {
         server.env("QUORATE_HTTP_CONNECTIONS_MAX", "20");
         server.env("QUORATE_QUIC_CONNECTIONS_MAX", "20");
         server.env("QUORATE_CREDENTIAL_PERCENT", "20");
     });
-    let (token, config) = (token(&cluster, "a"), issue(&cluster, "b"));
-    let http = Vec::from_iter((0..6).filter_map(|_| connect_http(&cluster, &token)));
-    let redis = Vec::from_iter((0..6).filter_map(|_| connect_redis(&redis[0], &token)));
-    let quic = Vec::from_iter((0..6).filter_map(|_| RawClient::connect(&cluster, &config)));
+    let token = token(&cluster, "a");
+    let config = issue(&cluster, "b");
+    let http: Vec<_> = (0..6)
+        .filter_map(|_| connect_http(&cluster, &token))
+        .collect();
+    let redis: Vec<_> = (0..6)
+        .filter_map(|_| connect_redis(&redis[0], &token))
+        .collect();
+    let quic: Vec<_> = (0..6)
+        .filter_map(|_| RawClient::connect(&cluster, &config))
+        .collect();
     assert_eq!([http.len(), redis.len(), quic.len()], [4; 3]);
 }
 
@@ -162,12 +175,16 @@ fn commands_and_other_certificates_work_at_the_quic_connection_limit() {
         server.env("QUORATE_QUIC_CONNECTIONS_MAX", "30");
     });
     let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
-    let held = Vec::from_iter((0..35).filter_map(|_| RawClient::connect(&cluster, &greedy)));
+    let held: Vec<_> = (0..35)
+        .filter_map(|_| RawClient::connect(&cluster, &greedy))
+        .collect();
     // The connections of earlier commands may still count.
     assert!((24..=30).contains(&held.len()), "{}", held.len());
     assert_served(&light, "k", "v");
     let cli = cluster.client_config().display().to_string();
-    let _held = Vec::from_iter((0..25).filter_map(|_| RawClient::connect(&cluster, &cli)));
+    let _held: Vec<_> = (0..25)
+        .filter_map(|_| RawClient::connect(&cluster, &cli))
+        .collect();
     assert_named(&mut cluster, "connections");
 }
 

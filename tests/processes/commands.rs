@@ -133,10 +133,14 @@ fn a_key_is_put_read_resolved_and_deleted() {
     let _ = cli(&["put", "b", "empty", "--file", "-", "--ttl", "60"]).expect(0);
 
     for line in ["put b file v --if-absent", "delete b k --if-present"] {
-        let words = Vec::from_iter(line.split(' '));
+        let words: Vec<_> = line.split(' ').collect();
         let _ = cli(&words).expect(4);
-        let help = cli(&[words[0], "--help"]);
-        let help = Vec::from_iter(help.text().split_whitespace()).join(" ");
+        let output = cli(&[words[0], "--help"]);
+        let help = output
+            .text()
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         assert!(help.contains("exit code is 4"), "{help}");
     }
 
@@ -248,7 +252,6 @@ fn wrong_usage_exits_with_2_and_every_command_has_help() {
         "import",
         "export",
         "verify",
-        "sim",
         "completions",
         "man",
     ] {
@@ -278,9 +281,9 @@ fn wrong_usage_exits_with_2_and_every_command_has_help() {
 
 #[test]
 fn init_does_not_overwrite_a_cluster() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let dir = dir.path().join("c");
-    let dir = dir.to_str().expect("a path in UTF-8");
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let path = temp_dir.path().join("c");
+    let dir = path.to_str().expect("a path in UTF-8");
     let base = free_base_port(3);
     let base_text = base.to_string();
     let made = bare(&["init", dir, "--base-port", &base_text, "-o", "json"])
@@ -381,10 +384,8 @@ fn a_node_that_cannot_start_reports_the_reason() {
     cluster.await_all();
     // A second process uses the same directory with its own ports.
     let base = free_base_port(2);
-    let (quic, http) = (
-        format!("127.0.0.1:{}", base + 1),
-        format!("127.0.0.1:{}", base + 2),
-    );
+    let quic = format!("127.0.0.1:{}", base + 1);
+    let http = format!("127.0.0.1:{}", base + 2);
     let second = run(cluster
         .server(1)
         .args(["--quic-listen", &quic, "--http-listen", &http]))

@@ -13,7 +13,9 @@ const READY_MAX: Duration = Duration::from_secs(20);
 /// it has printed.
 #[track_caller]
 pub(crate) fn run(cluster: &Cluster, code: i32, line: &str) -> String {
-    let done = cluster.cli(&Vec::from_iter(line.split(' '))).expect(code);
+    let done = cluster
+        .cli(&line.split(' ').collect::<Vec<_>>())
+        .expect(code);
     format!("{}{}", done.text(), done.stderr)
 }
 
@@ -97,8 +99,10 @@ impl TokenClient {
     }
 
     pub(crate) fn put(&self, path: &str) -> Result<u16, String> {
-        let request = self.agent.put(format!("{}/{path}", self.buckets_url));
-        let request = request.header("authorization", &self.authorization);
+        let request = self
+            .agent
+            .put(format!("{}/{path}", self.buckets_url))
+            .header("authorization", &self.authorization);
         status_of(request.send("v"))
     }
 }

@@ -99,7 +99,7 @@ fn status_over_http(cluster: &Cluster, grant: &str) -> String {
 
 #[test]
 #[ignore = "slow"]
-fn compaction_keeps_the_values_and_clears_the_note() {
+fn compaction_preserves_values_and_clears_the_size_limit_notice() {
     let mut cluster = Cluster::init_as(1, 0, &["--partitions", "16"]);
     let redis_address = free_address();
     cluster.start_all();

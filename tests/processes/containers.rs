@@ -40,8 +40,7 @@ fn start(cluster: &mut Cluster, node: u16) {
 
 /// The names of the nodes in the current layout.
 fn members(cluster: &Cluster) -> Vec<String> {
-    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]);
-    let plan = plan.json();
+    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]).json();
     let nodes = plan["nodes"].as_array().expect("a list of nodes");
     let names = nodes.iter().map(|node| node["name"].as_str());
     names.map(|name| name.expect("a name").to_owned()).collect()
@@ -57,7 +56,8 @@ fn is_at_rest(cluster: &Cluster) -> bool {
 fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     let mut cluster = Cluster::init_with_capacity(3, 2);
     // The contents of the Secret.
-    let (made, secret) = (cluster.dir().join("cluster"), cluster.dir().join("secret"));
+    let made = cluster.dir().join("cluster");
+    let secret = cluster.dir().join("secret");
     fs::create_dir(&secret).expect("a directory");
     for file in [
         "layout.json",
@@ -135,7 +135,8 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
 #[test]
 fn only_an_operator_starts_a_single_node_from_a_copy() {
     let mut cluster = Cluster::init(1);
-    let (data, copy) = (cluster.data_dir(1), cluster.dir().join("copy"));
+    let data = cluster.data_dir(1);
+    let copy = cluster.dir().join("copy");
     let copy_dir = |from: &Path, to: &Path| {
         let _ = run(Command::new("cp").arg("-Rp").args([from, to])).expect(0);
     };

@@ -22,7 +22,8 @@ struct OutcomeCounts {
 
 /// Updates the key without a pause.
 async fn contend(bucket: Bucket) -> OutcomeCounts {
-    let (mut counts, end) = (OutcomeCounts::default(), Instant::now() + DURATION);
+    let mut counts = OutcomeCounts::default();
+    let end = Instant::now() + DURATION;
     while Instant::now() < end {
         let update = bucket.update_json("key", |all: Vec<u64>| {
             counts.attempts += 1;
@@ -59,7 +60,8 @@ async fn the_far_region_does_not_starve() {
         bucket.put_json("key", &0).await.expect("it is stored");
         bucket
     };
-    let (home, far) = (connect(1, "eu").await, connect(2, "us").await);
+    let home = connect(1, "eu").await;
+    let far = connect(2, "us").await;
     assert_eq!(home.properties().await.unwrap().home(), Some("eu"));
 
     let (home, far) = tokio::join!(contend(home), contend(far));

@@ -36,7 +36,8 @@ fn increments_count_once_each_despite_faults() {
         .map(|node| (0..COUNTERS).map(|key| url(&cluster, node, key)).collect())
         .collect();
     let counted: Vec<AtomicU32> = (0..COUNTERS).map(|_| AtomicU32::new(0)).collect();
-    let (sent_again, ended) = (AtomicU32::new(0), AtomicBool::new(false));
+    let sent_again = AtomicU32::new(0);
+    let ended = AtomicBool::new(false);
     let client = |client: u32| {
         // A paused node does not respond. So the client needs a timeout.
         let config = ureq::Agent::config_builder()

@@ -159,8 +159,8 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
 fn the_cli_ignores_a_killed_dev_cluster_and_its_data_is_kept() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let state = dir.path().join("state");
-    let data = dir.path().join("data");
-    let data = data.to_str().expect("a path in UTF-8");
+    let data_path = dir.path().join("data");
+    let data = data_path.to_str().expect("a path in UTF-8");
     let ours = |arguments: &[&str]| {
         let mut command = quorate_command();
         command.args(arguments).env("XDG_STATE_HOME", &state);
@@ -206,8 +206,8 @@ fn the_cli_ignores_a_killed_dev_cluster_and_its_data_is_kept() {
 fn latency_between_regions_is_simulated() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let state = dir.path().join("state");
-    let data = dir.path().join("data");
-    let data = data.to_str().expect("a path in UTF-8");
+    let data_path = dir.path().join("data");
+    let data = data_path.to_str().expect("a path in UTF-8");
     let ours = |arguments: &[&str]| {
         let mut command = quorate_command();
         command.args(arguments).env("XDG_STATE_HOME", &state);

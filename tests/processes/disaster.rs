@@ -113,8 +113,8 @@ fn the_last_of_three_nodes_continues_only_if_the_loss_is_accepted() {
     let mut cluster = Cluster::init_with_capacity(3, 2);
     cluster.start_all();
     cluster.kill_nodes(&[2, 3]);
-    let files = [4, 5].map(|number| cluster.enroll(number));
-    let files = files.each_ref().map(|f| f.to_str().expect("text"));
+    let paths = [4, 5].map(|number| cluster.enroll(number));
+    let files = paths.each_ref().map(|f| f.to_str().expect("text"));
     let named = [
         "--dead", "node-2", "--dead", "node-3", "--join", files[0], "--join", files[1],
     ];

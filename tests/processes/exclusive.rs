@@ -53,8 +53,9 @@ fn sell(
             buy(&agents[client], address(client), item, &tag)
         };
         let statuses: Vec<u16> = std::thread::scope(|scope| {
-            let clients = (0..CLIENTS).map(|client| scope.spawn(move || attempt(client)));
-            let clients: Vec<_> = clients.collect();
+            let clients: Vec<_> = (0..CLIENTS)
+                .map(|client| scope.spawn(move || attempt(client)))
+                .collect();
             let statuses = clients.into_iter().map(|client| client.join());
             statuses.map(|status| status.expect("a status")).collect()
         });
@@ -184,7 +185,8 @@ async fn rust_clients_sell_each_item_once() {
         stock.await.expect("it is stored");
         let mut buyers = JoinSet::new();
         for client in &clients {
-            let (items, key) = (client.bucket("items"), key.clone());
+            let items = client.bucket("items");
+            let key = key.clone();
             buyers.spawn(async move {
                 let sold = AtomicBool::new(false);
                 let buy = items.update_json(key, |left: Vec<i64>| {

@@ -6,7 +6,7 @@ use quorate_tests::{Cluster, RedisClient, http};
 use crate::common::start_redis;
 
 fn run(cluster: &Cluster, line: &str) -> String {
-    let done = cluster.ok(&Vec::from_iter(line.split(' ')));
+    let done = cluster.ok(&line.split(' ').collect::<Vec<_>>());
     done.text().trim_end().to_owned()
 }
 

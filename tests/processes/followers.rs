@@ -43,7 +43,8 @@ impl Follower {
     /// Follows a URL as `EventSource` does: it connects again, and sends the id of the last event.
     pub(crate) fn over_http(url: String, token: Option<&str>) -> Follower {
         let follower = Follower(Arc::default());
-        let (got, token) = (Arc::downgrade(&follower.0), token.map(str::to_owned));
+        let got = Arc::downgrade(&follower.0);
+        let token = token.map(str::to_owned);
         thread::spawn(move || {
             while let Some(end) = read_stream(&url, token.as_deref(), &got) {
                 update(&got, |got| {
@@ -59,7 +60,8 @@ impl Follower {
     /// Follows a watch of the Rust client.
     pub(crate) fn of_watch(runtime: &Runtime, watch: impl FnOnce() -> Watch) -> Follower {
         let follower = Follower(Arc::default());
-        let (got, _entered) = (Arc::clone(&follower.0), runtime.enter());
+        let got = Arc::clone(&follower.0);
+        let _entered = runtime.enter();
         let mut watch = watch();
         runtime.spawn(async move {
             loop {
@@ -189,7 +191,8 @@ pub(crate) fn read_strictly(cluster: &Cluster, bucket: &str, prefix: &str) -> Op
 
 /// A Rust client with this configuration, and the runtime of its tasks.
 pub(crate) fn connect(config: impl AsRef<std::path::Path>) -> (Runtime, Client) {
-    let (runtime, config) = (Runtime::new().unwrap(), ClientConfig::load(config).unwrap());
+    let runtime = Runtime::new().unwrap();
+    let config = ClientConfig::load(config).unwrap();
     let client = runtime.block_on(Client::connect_timeout(config, START_MAX));
     (runtime, client.unwrap())
 }

@@ -37,7 +37,7 @@ fn wipe(cluster: &mut Cluster) {
 
 #[test]
 #[ignore = "slow"]
-fn the_commands_fail_if_the_node_rejects_them() {
+fn an_active_node_rejects_force_start_and_create_cluster() {
     let cluster = start(1);
     fs::remove_file(record(&cluster)).expect("removed");
     for command in ["force-start", "force-start", "create-cluster"] {
@@ -103,7 +103,7 @@ fn a_pending_founding_expires() {
 /// A pod that loses its volume also loses the evidence that the cluster exists.
 #[test]
 #[ignore = "slow"]
-fn a_cluster_that_is_founded_twice_leaves_its_backups_alone() {
+fn founding_a_cluster_twice_does_not_modify_its_backups() {
     let mut cluster = start(1);
     let location = cluster.dir().join("backups");
     fs::create_dir(&location).expect("created");

@@ -173,8 +173,8 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
                 .bucket("once")
                 .get(&key)
                 .await
-                .expect("the nodes respond");
-            let held = held.unwrap_or_else(|| panic!("{key} was acknowledged and is lost"));
+                .expect("the nodes respond")
+                .unwrap_or_else(|| panic!("{key} was acknowledged and is lost"));
             assert_eq!(held.siblings.len(), 1, "{key}");
             assert_eq!(held.siblings[0].value.data, value(writer, number), "{key}");
         }
@@ -187,14 +187,15 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
             .bucket("again")
             .get(writer.to_string())
             .await
-            .expect("the nodes respond");
-        let held = held.expect("it was overwritten and never deleted");
+            .expect("the nodes respond")
+            .expect("it was overwritten and never deleted");
         let values: Vec<_> = held
             .siblings
             .iter()
             .map(|sibling| &sibling.value.data)
             .collect();
-        let (last, next) = (value(writer, overwritten), value(writer, overwritten + 1));
+        let last = value(writer, overwritten);
+        let next = value(writer, overwritten + 1);
         assert!(
             values.len() == 1 && (values[0] == &last || values[0] == &next),
             "writer {writer}: {values:?}"

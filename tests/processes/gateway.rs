@@ -38,9 +38,13 @@ fn a_gateway_survives_the_failure_of_nodes() {
         let other = format!("other-{key}");
         assert_eq!(put(&address, &other, None), 204, "{}", gateway.log());
     }
-    let metrics = http().get(format!("http://{address}/metrics")).call();
-    let metrics = metrics.expect("a response").body_mut().read_to_string();
-    let metrics = metrics.expect("a text");
+    let metrics = http()
+        .get(format!("http://{address}/metrics"))
+        .call()
+        .expect("a response")
+        .body_mut()
+        .read_to_string()
+        .expect("a text");
     assert!(
         metrics.contains("quorate_http_responses_total"),
         "{metrics}"

@@ -64,10 +64,16 @@ fn nodes_with_new_addresses_are_found_over_ipv6() {
         );
         works(&cluster, &one, host);
     }
-    let status = cluster.cli(&["status", "-o", "json", "--endpoint", &one]);
-    let status = status.expect(0).json();
-    let states = status["nodes"].as_array().expect("nodes").iter();
-    let states: Vec<_> = states.map(|node| node["state"].clone()).collect();
+    let status = cluster
+        .cli(&["status", "-o", "json", "--endpoint", &one])
+        .expect(0)
+        .json();
+    let states: Vec<_> = status["nodes"]
+        .as_array()
+        .expect("nodes")
+        .iter()
+        .map(|node| node["state"].clone())
+        .collect();
     assert_eq!(states, ["up", "up", "up"], "{status}");
     // A node that shuts down normally notifies the others.
     cluster.stop_node(2, SOON);

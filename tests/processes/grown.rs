@@ -18,7 +18,7 @@ use crate::followers::connect;
 /// In its first layout, the wiped node is a majority of a bucket with one copy per region.
 #[test]
 #[ignore = "slow"]
-fn replacing_a_disk_gives_no_lock_a_second_holder() {
+fn locks_remain_exclusive_after_a_disk_replacement() {
     let regions = ["eu", "eu", "eu", "us", "ap"];
     let mut cluster = Cluster::init_as(3, 2, &["--regions", "eu", "--partitions", "32"]);
     let joining = [(4, "us"), (5, "ap")];
@@ -50,7 +50,7 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
             .lease(Duration::from_secs(3600))
     };
     let acquire = |number| runtime.block_on(async { lock(number).await }).unwrap();
-    let holders = Vec::from_iter((0..12).map(acquire));
+    let holders: Vec<_> = (0..12).map(acquire).collect();
 
     // Each waiter tries to create its lock's key through a healthy node.
     let ended = AtomicBool::new(false);
@@ -66,15 +66,21 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
         None
     };
     let url = |number: u16| cluster.url(2 + number % 2, "locks", &number.to_string());
-    let urls = Vec::from_iter((0..12).map(url));
-    let taken = thread::scope(|scope| {
+    let urls: Vec<_> = (0..12).map(url).collect();
+    let taken: Vec<_> = thread::scope(|scope| {
         let stop = StopOnDrop(&ended);
-        let waiters = Vec::from_iter(urls.into_iter().map(|url| scope.spawn(|| wait(url))));
+        let waiters: Vec<_> = urls
+            .into_iter()
+            .map(|url| scope.spawn(|| wait(url)))
+            .collect();
         for _ in 0..3 {
             replace_disk(&mut cluster, 1);
         }
         drop(stop);
-        Vec::from_iter(waiters.into_iter().filter_map(|w| w.join().unwrap()))
+        waiters
+            .into_iter()
+            .filter_map(|w| w.join().unwrap())
+            .collect()
     });
     assert!(taken.is_empty(), "locks with two holders: {taken:#?}");
     for holder in holders {
@@ -85,7 +91,7 @@ fn replacing_a_disk_gives_no_lock_a_second_holder() {
 /// In its first layout, the wiped node has no peer that could inform it of the bucket.
 #[test]
 #[ignore = "slow"]
-fn replacing_a_disk_hides_no_redis_database() {
+fn redis_databases_remain_visible_after_a_disk_replacement() {
     let mut cluster = Cluster::init_as(1, 2, &["--partitions", "32"]);
     for number in [2, 3] {
         let _ = cluster.enroll_as(number, &[]);
@@ -128,7 +134,7 @@ fn replacing_a_disk_hides_no_redis_database() {
 /// The new nodes start from the first layout, but have lost no state, so they may vote.
 #[test]
 #[ignore = "slow"]
-fn adding_a_region_as_a_later_change_stops_no_linearizable_bucket() {
+fn linearizable_buckets_remain_available_when_a_region_is_added_later() {
     let mut cluster = Cluster::init_as(3, 3, &["--regions", "eu", "--partitions", "32"]);
     cluster.start_all();
     let create = "bucket create orders --keyspace shop --consistency linearizable";
@@ -142,11 +148,12 @@ fn adding_a_region_as_a_later_change_stops_no_linearizable_bucket() {
     let orders = client.bucket("orders");
     let write_and_read = |stage: &str| {
         for key in (0..38).map(|number| number.to_string()) {
-            let found = runtime.block_on(async {
-                orders.put(&key, stage).await?;
-                orders.get(&key).await
-            });
-            let found = found.unwrap_or_else(|error| panic!("{stage}: key {key}: {error}"));
+            let found = runtime
+                .block_on(async {
+                    orders.put(&key, stage).await?;
+                    orders.get(&key).await
+                })
+                .unwrap_or_else(|error| panic!("{stage}: key {key}: {error}"));
             assert_eq!(found.unwrap().siblings[0].value.data, stage);
         }
     };

@@ -11,7 +11,8 @@ const BOUND: Duration = Duration::from_secs(60);
 #[ignore = "slow"]
 fn a_node_whose_syncs_hang_is_not_ready_and_fails_the_status_check() {
     let mut cluster = Cluster::init(3);
-    let (dir, hanging) = (cluster.dir().to_owned(), cluster.dir().join("hanging"));
+    let dir = cluster.dir().to_owned();
+    let hanging = cluster.dir().join("hanging");
     cluster.start_all_with(|number, server| {
         if number == 3 {
             disk::control(server, &dir);
@@ -32,7 +33,11 @@ fn a_node_whose_syncs_hang_is_not_ready_and_fails_the_status_check() {
     let is_reported = || !is_ready(3) && cluster.metric(3, "quorate_unhealthy") == Some(1);
     assert!(wait_until(BOUND, is_reported));
     let status = cluster.cli(&["status", "--check"]).expect(1);
-    let words = Vec::from_iter(status.text().split_whitespace()).join(" ");
+    let words = status
+        .text()
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
     let warning = "node-3 is not ready: unhealthy: disk syncs are stalled";
     assert!(words.contains(warning), "{words}");
     assert!(is_ready(1) && is_ready(2));

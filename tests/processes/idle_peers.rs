@@ -21,8 +21,11 @@ fn both_ends_notice_a_cut_link_and_no_half_open_connection_remains() {
         ..Link::default()
     };
     (3..=NODES).for_each(|other| network.set(other, 1, cut));
-    let peers_up =
-        || Vec::from_iter((1..=NODES).filter_map(|node| cluster.metric(node, "quorate_peers_up")));
+    let peers_up = || {
+        (1..=NODES)
+            .filter_map(|node| cluster.metric(node, "quorate_peers_up"))
+            .collect::<Vec<_>>()
+    };
     assert!(
         wait_until(BOUND, || peers_up() == [1, 6, 5, 5, 5, 5, 5]),
         "{:?}",

@@ -148,7 +148,7 @@ fn back_up_and_restore(cluster: &Cluster) {
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_loses_no_write_and_fails_no_request_through_its_life() {
+fn no_write_is_lost_and_no_request_fails_over_the_cluster_lifecycle() {
     let mut cluster = Cluster::init_as(1, 7, &["--regions", "eu", "--partitions", "32"]);
     cluster.start_all();
     run(&cluster, 0, "bucket create events");
@@ -166,7 +166,8 @@ fn a_cluster_loses_no_write_and_fails_no_request_through_its_life() {
     let (runtime, client) = connect(files.join("client.toml"));
 
     let logs: [Mutex<Log>; 3] = Default::default();
-    let (ended, began) = (AtomicBool::new(false), Instant::now());
+    let ended = AtomicBool::new(false);
+    let began = Instant::now();
     let mut failures = Vec::new();
     let mut end_step = |step: &str| {
         for (log, bucket) in logs.iter().zip(ORIGINALS) {

@@ -89,7 +89,7 @@ fn no_process_of_a_command_outlives_its_holder_or_its_lease() {
 
 #[test]
 #[ignore = "slow"]
-fn a_loss_that_only_the_release_notices_sets_the_exit_code() {
+fn a_lock_loss_detected_at_release_sets_the_exit_code() {
     let cluster = start();
     let script = "trap 'exit 0' TERM; echo; sleep 120 & wait";
     let words = [

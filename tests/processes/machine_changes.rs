@@ -66,7 +66,8 @@ impl MachineCluster {
 
     /// Enrolls the next machine, and returns the path of its description.
     fn enroll(&self) -> String {
-        let (dir, nodes) = (self.file(""), self.per_machine.to_string());
+        let dir = self.file("");
+        let nodes = self.per_machine.to_string();
         let made = self
             .cluster
             .ok(&["enroll", &dir, "--nodes", &nodes, "-o", "json"]);
@@ -96,8 +97,11 @@ impl MachineCluster {
     fn shares(&self) -> Vec<f64> {
         let status = self.cluster.ok(&["status", "-o", "json"]).json();
         let nodes = status["nodes"].as_array().expect("nodes");
-        let shares = nodes.iter().filter_map(|node| node["ownership"].as_f64());
-        let mut shares: Vec<f64> = shares.map(|share| share * nodes.len() as f64).collect();
+        let mut shares: Vec<f64> = nodes
+            .iter()
+            .filter_map(|node| node["ownership"].as_f64())
+            .map(|share| share * nodes.len() as f64)
+            .collect();
         shares.sort_by(f64::total_cmp);
         shares
     }
@@ -108,8 +112,8 @@ impl MachineCluster {
 #[test]
 #[ignore = "slow"]
 fn three_machines_grow_to_six_under_load_and_one_is_killed() {
-    let per_machine = std::env::var("NODES_PER_MACHINE");
-    let per_machine = per_machine.map_or(2, |text| text.parse().expect("a number"));
+    let per_machine =
+        std::env::var("NODES_PER_MACHINE").map_or(2, |text| text.parse().expect("a number"));
     let mut machines = MachineCluster::start(per_machine);
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
@@ -170,15 +174,18 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     eprintln!("{}", status());
     let keys: BTreeSet<String> = recorder.history().into_iter().map(|op| op.key).collect();
     let new_nodes = (old_nodes + 1..=2 * old_nodes).cycle();
-    let shown = keys.into_iter().zip(new_nodes).map(|(key, node)| {
-        let mut values = None;
-        wait_until(BOUND, || {
-            values = reader.read(node, &key, usual);
-            values.is_some()
-        });
-        (key, values.expect("each key can be read"))
-    });
-    let shown = shown.collect();
+    let shown = keys
+        .into_iter()
+        .zip(new_nodes)
+        .map(|(key, node)| {
+            let mut values = None;
+            wait_until(BOUND, || {
+                values = reader.read(node, &key, usual);
+                values.is_some()
+            });
+            (key, values.expect("each key can be read"))
+        })
+        .collect();
     let history = recorder.history();
     let found = check_consistency(&history, &shown);
     let growing = history.iter().filter(|op| op.end < killed_at);
@@ -186,7 +193,8 @@ fn three_machines_grow_to_six_under_load_and_one_is_killed() {
     let failed: Vec<&Operation> = growing.clone().filter(has_failed).collect();
     let shares = machines.shares();
     assert_eq!(shares.len(), 2 * old_nodes);
-    let (least, most) = (shares[0], shares[shares.len() - 1]);
+    let least = shares[0];
+    let most = shares[shares.len() - 1];
     eprintln!(
         "{} requests before the kill, {} failed; {} violations in {} keys; shares from {least:.3} \
          to {most:.3} of the fair share",

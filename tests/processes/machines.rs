@@ -11,8 +11,9 @@ const SOON: Duration = Duration::from_secs(60);
 
 /// Starts the process of a machine: nodes 1 and 2 are on the first, nodes 3 and 4 on the second.
 fn start_machine(cluster: &mut Cluster, machine: u16) {
-    let config = cluster.client_config();
-    let config = config.with_file_name(format!("machine-{machine}.toml"));
+    let config = cluster
+        .client_config()
+        .with_file_name(format!("machine-{machine}.toml"));
     let mut server = quorate_command();
     server.args(["server", "--config"]).arg(config);
     cluster.start_node_as(2 * machine - 1, &mut server);
@@ -22,7 +23,7 @@ fn start_machine(cluster: &mut Cluster, machine: u16) {
 /// restarts once its files are repaired.
 #[test]
 #[ignore = "slow"]
-fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
+fn a_corrupt_file_does_not_stop_colocated_nodes() {
     let mut cluster = Cluster::init_as(4, 0, &["--nodes-per-machine", "2"]);
     start_machine(&mut cluster, 1);
     start_machine(&mut cluster, 2);
@@ -85,8 +86,10 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     {
         let nodes = layout["nodes"].as_array().expect("nodes").iter();
         let replicas = replicas.as_array().expect("a list of ids");
-        let machines = nodes.filter(|node| replicas.contains(&node["id"]));
-        let machines: BTreeSet<String> = machines.map(|n| n["machine"].to_string()).collect();
+        let machines: BTreeSet<String> = nodes
+            .filter(|node| replicas.contains(&node["id"]))
+            .map(|n| n["machine"].to_string())
+            .collect();
         assert_eq!(machines.len(), 3, "{replicas:?}");
     }
 
@@ -105,8 +108,9 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     }
 
     // The zone is that of the machine, so all of its nodes move.
-    let staged = cluster.cli(&["cluster", "relocate", "node-2", "--zone", "rack"]);
-    let staged = staged.expect(0);
+    let staged = cluster
+        .cli(&["cluster", "relocate", "node-2", "--zone", "rack"])
+        .expect(0);
     assert_eq!(
         staged.text(),
         "Staged: machine-1 (2 nodes) changes to zone rack.\n"

@@ -102,8 +102,8 @@ fn a_cluster_grows_and_shrinks_under_load() {
         };
         thread::sleep(Duration::from_secs(1));
         for number in 4..=6 {
-            let file = cluster.enroll(number);
-            let file = file.to_str().expect("a path in text");
+            let file_path = cluster.enroll(number);
+            let file = file_path.to_str().expect("a path in text");
             cluster.ok(&["cluster", "join", file]);
         }
         cluster.await_all();
@@ -204,8 +204,8 @@ fn a_dead_node_is_replaced_by_a_new_one() {
             "a put with one node down"
         );
     }
-    let file = cluster.enroll(4);
-    let file = file.to_str().expect("a path in text");
+    let file_path = cluster.enroll(4);
+    let file = file_path.to_str().expect("a path in text");
     cluster.ok(&["cluster", "replace", "node-2", file]);
     let plan = cluster.ok(&["cluster", "plan"]);
     assert!(
@@ -232,8 +232,12 @@ fn a_dead_node_is_replaced_by_a_new_one() {
         (&output["stage"], &output["paused"]),
         (&"bootstrapping".into(), &true.into())
     );
-    let newcomer = output["nodes"].as_array().expect("nodes").iter();
-    let newcomer = newcomer.clone().find(|node| node["name"] == "node-4");
+    let newcomer = output["nodes"]
+        .as_array()
+        .expect("nodes")
+        .iter()
+        .clone()
+        .find(|node| node["name"] == "node-4");
     assert_eq!(
         newcomer.expect("it joins")["bootstrap_partitions_done"],
         0,

@@ -100,8 +100,9 @@ fn a_request_id_is_in_the_logs_of_all_involved_nodes() {
     let has = |process: &Process, id: &str, expected: &[&str]| {
         let lines = lines_about(process, id);
         let is = |line: &Value, text: &str| line["message"] == text || line["step"] == text;
-        let mut expected = expected.iter();
-        expected.all(|text| lines.iter().any(|line| is(line, text)))
+        expected
+            .iter()
+            .all(|text| lines.iter().any(|line| is(line, text)))
     };
     (1..=3).for_each(|number| cluster.await_node(number));
     let url = format!("{}?w=3", cluster.url(1, "b", "secret-key"));

@@ -41,7 +41,7 @@ fn start() -> Cluster {
 /// With `--nocapture`, the test prints the output for the documentation.
 #[test]
 #[ignore = "slow"]
-fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
+fn commands_explain_failures_and_remedies_with_two_of_three_nodes_down() {
     let mut cluster = start();
     run(
         &cluster,
@@ -76,7 +76,7 @@ fn with_two_of_three_nodes_down_the_commands_say_what_fails_and_what_helps() {
 
 #[test]
 #[ignore = "slow"]
-fn a_restarted_lone_survivor_exports_with_r_1_and_other_exports_say_why_they_wait() {
+fn a_restarted_sole_survivor_exports_with_r_1_and_explains_blocked_exports() {
     let mut cluster = start();
     cluster.kill_nodes(&[1, 2, 3]);
     cluster.start_node(1);
@@ -149,8 +149,9 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
     await_status(&cluster, "[node_recovering]: node-2");
     let plan = run(&cluster, 0, plan);
     assert_says(&plan, "node-2 may have lost state");
-    let mut lines = plan.lines();
-    let apply = lines.find_map(|line| line.strip_prefix("To apply, run: quorate "));
+    let apply = plan
+        .lines()
+        .find_map(|line| line.strip_prefix("To apply, run: quorate "));
     run(&cluster, 0, apply.expect("a command"));
 }
 
@@ -160,8 +161,8 @@ fn the_plan_prints_a_working_command_if_a_wiped_node_must_vote() {
 fn a_single_node_stores_timestamps_while_it_grows() {
     let mut cluster = Cluster::init_as(1, 1, &["--partitions", "16"]);
     cluster.start_all();
-    let file = cluster.enroll_as(2, &[]);
-    let file = file.to_str().expect("a path in text");
+    let file_path = cluster.enroll_as(2, &[]);
+    let file = file_path.to_str().expect("a path in text");
     cluster.ok(&[
         "cluster",
         "apply",

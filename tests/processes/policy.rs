@@ -18,7 +18,7 @@ struct Credential {
 
 impl Credential {
     fn create(cluster: &Cluster, name: &str, grant: &str) -> Credential {
-        let grant = Vec::from_iter(grant.split(' '));
+        let grant: Vec<_> = grant.split(' ').collect();
         let dir = cluster.dir().join(name).display().to_string();
         let certificate = format!("{name}-quic");
         let issue = ["certificates", "issue", certificate.as_str(), dir.as_str()];
@@ -122,7 +122,8 @@ fn every_entry_point_enforces_the_same_roles_and_quotas() {
         let grant = format!("--role write --role buckets --bucket {buckets}");
         Credential::create(&cluster, name, &grant)
     };
-    let (names, sets) = (owner("names", "t1*,redis-1*"), owner("sets", "t2*,redis-2"));
+    let names = owner("names", "t1*,redis-1*");
+    let sets = owner("sets", "t2*,redis-2");
     let reader = Credential::create(&cluster, "reader", "--role read");
     let gateway_redis = free_address();
     let options = [
@@ -142,10 +143,11 @@ fn every_entry_point_enforces_the_same_roles_and_quotas() {
 
     // One tenant uses up its bucket names through the gateway.
     assert_eq!(entries[1].error_of(&names, Write, 1), None);
-    let numbers = Vec::from_iter((1000..1998).chain([1]));
+    let numbers: Vec<_> = (1000..1998).chain([1]).collect();
     std::thread::scope(|scope| {
         for chunk in numbers.chunks(125) {
-            let (gateway, names) = (&entries[0], &names);
+            let gateway = &entries[0];
+            let names = &names;
             scope.spawn(move || {
                 for number in chunk {
                     assert_eq!(gateway.error_of(names, Write, *number), None);
@@ -207,7 +209,7 @@ fn a_gateway_reads_the_staged_changes_for_an_operator() {
 }
 
 #[test]
-fn polling_invented_buckets_under_invented_names_does_not_block_publishers() {
+fn polling_nonexistent_buckets_under_fake_names_does_not_block_publishers() {
     let (cluster, redis) = start_redis(1, &[]);
     let tenant = Credential::create(&cluster, "tenant", "--role read --bucket t*");
     let (runtime, client) = connect(&tenant.config);

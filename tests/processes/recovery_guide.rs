@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use quorate_protocol::timestamp_text;
+use quorate_protocol::format_timestamp;
 use quorate_tests::changes::{await_done, await_health, complete, stage_joins};
 use quorate_tests::checker::BOUND;
 use quorate_tests::{Cluster, Process, quorate, wait_until};
@@ -63,7 +63,7 @@ fn backups(cluster: &Cluster, location: &str) -> Vec<Value> {
 
 /// Waits for a complete scheduled backup that starts after this call.
 fn await_backup(cluster: &Cluster, location: &str) {
-    let now = timestamp_text(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
+    let now = format_timestamp(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
     let is_backed_up = wait_until(2 * BOUND, || {
         backups(cluster, location).iter().any(|backup| {
             backup["time"].as_str() > Some(now.as_str()) && backup["partial"] == false
@@ -164,8 +164,8 @@ fn administer_from_archive(offsite: &Path) {
 #[test]
 #[ignore = "slow, and needs curl"]
 fn the_archive_and_the_backups_recover_a_cluster_without_founders() {
-    let offsite = tempfile::tempdir().unwrap();
-    let offsite = offsite.path();
+    let offsite_dir = tempfile::tempdir().unwrap();
+    let offsite = offsite_dir.path();
     let location = offsite.join("backups").display().to_string();
     fs::create_dir(&location).unwrap();
     let old = production_cluster(&location);

@@ -20,7 +20,8 @@ fn a_set_at_a_replica_that_hangs_has_an_unknown_outcome() {
     for_all_keys("SET", "first");
 
     cluster.node(3).signal(Signal::STOP);
-    let (old, new) = (for_all_keys("SET", "old"), for_all_keys("SET", "new"));
+    let old = for_all_keys("SET", "old");
+    let new = for_all_keys("SET", "new");
     cluster.node(3).signal(Signal::CONT);
     let is_unknown = |reply: &String| reply.starts_with("-ERR outcome unknown");
     assert!(old.iter().any(is_unknown), "{old:?}");

@@ -10,9 +10,10 @@ use crate::redis_hostile::peak_mib;
 /// Creates a credential that may read and write a database. Returns its connections.
 fn login<const N: usize>(cluster: &Cluster, at: &str, name: &str, db: u16) -> [RedisClient; N] {
     let create = format!("access create {name} --role read --role write --bucket redis-{db}");
-    let created = cluster.ok(&Vec::from_iter(create.split(' ')));
+    let created = cluster.ok(&create.split(' ').collect::<Vec<_>>());
     [(); N].map(|()| {
-        let (mut client, token) = (RedisClient::connect(at), created.text().trim());
+        let mut client = RedisClient::connect(at);
+        let token = created.text().trim();
         assert!(wait_until(BOUND, || client.call(&["AUTH", token]) == "+OK"));
         client.call(&["SELECT", &db.to_string()]);
         client
@@ -21,7 +22,7 @@ fn login<const N: usize>(cluster: &Cluster, at: &str, name: &str, db: u16) -> [R
 
 fn psubscribe_command(count: usize, pattern: impl Fn(usize) -> String) -> Vec<u8> {
     let argv = ["PSUBSCRIBE".to_owned()].into_iter();
-    RedisClient::encoded(&Vec::from_iter(argv.chain((0..count).map(pattern))))
+    RedisClient::encoded(&argv.chain((0..count).map(pattern)).collect::<Vec<_>>())
 }
 
 /// Subscribes to so many patterns with one command.
@@ -134,7 +135,8 @@ fn a_subscriber_is_closed_if_the_token_of_its_subscription_is_revoked() {
     let (cluster, addresses) = start_redis(1, &[]);
     let [mut client] = login(&cluster, &addresses[0], "first", 0);
     let created = cluster.ok(&["access", "create", "second", "--role", "read"]);
-    let (mut other, token) = (RedisClient::connect(&addresses[0]), created.text().trim());
+    let mut other = RedisClient::connect(&addresses[0]);
+    let token = created.text().trim();
     assert!(wait_until(BOUND, || other.call(&["AUTH", token]) == "+OK"));
     let commands = format!("HELLO 3\r\nSUBSCRIBE __keyspace@0__:a\r\nAUTH {token}\r\n");
     client.exchange(commands.as_bytes(), 0);
@@ -177,7 +179,7 @@ fn names_and_events_stay_within_their_database() {
 
 #[test]
 #[ignore = "slow"]
-fn a_pattern_for_keys_delivers_or_is_rejected() {
+fn a_keyspace_notification_pattern_delivers_events_or_is_rejected() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut writer = RedisClient::connect(&addresses[0]);
     let call = |argv: [&str; 2]| RedisClient::connect(&addresses[0]).call(&argv);

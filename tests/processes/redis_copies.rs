@@ -26,11 +26,11 @@ const READS: &[&str] = &[
 
 #[test]
 #[ignore = "slow"]
-fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
+fn lists_sorted_sets_and_floats_are_displayed_and_preserved() {
     let (cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     for line in WRITES {
-        let reply = client.call(&Vec::from_iter(line.split(|byte| *byte == b' ')));
+        let reply = client.call(&line.split(|byte| *byte == b' ').collect::<Vec<_>>());
         assert!(!reply.starts_with('-'), "{reply}");
     }
 
@@ -50,7 +50,8 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
     assert_eq!(shown.json(), json!({ "zset": scores }));
 
     let path = |name| cluster.dir().join(name).display().to_string();
-    let (lines, backups) = (path("lines"), path("backups"));
+    let lines = path("lines");
+    let backups = path("backups");
     cluster.ok(&["export", "redis-0", "--file", &lines]);
     cluster.ok(&["import", &lines, "--bucket", "redis-1"]);
     let again = cluster.ok(&["import", &lines, "--bucket", "redis-1", "-o", "json"]);
@@ -63,8 +64,8 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
     // The replies are text, so only the exports can distinguish raw bytes.
     let mut content = |database: &str| {
         client.call(&["SELECT", database]);
-        let read = |line: &&str| client.call(&Vec::from_iter(line.split(' ')));
-        let replies = Vec::from_iter(READS.iter().map(read));
+        let read = |line: &&str| client.call(&line.split(' ').collect::<Vec<_>>());
+        let replies: Vec<_> = READS.iter().map(read).collect();
         let bucket = format!("redis-{database}");
         let exported = cluster.ok(&["export", &bucket]).text().replace(&bucket, "");
         // The copy can be changed like the original.
@@ -84,7 +85,7 @@ fn lists_sorted_sets_and_fractions_are_shown_and_kept() {
 fn an_import_says_why_a_value_is_rejected() {
     let (cluster, _) = start_redis(1, &[]);
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
-    let value = json!({"set": Vec::from_iter((0..50_000).map(|number| number.to_string()))});
+    let value = json!({"set": (0..50_000).map(|number| number.to_string()).collect::<Vec<_>>()});
     let line = json!({"bucket": "redis-0", "key": "k", "type": "redis", "value": value});
     let path = cluster.dir().join("lines").display().to_string();
     std::fs::write(&path, line.to_string()).unwrap();
@@ -103,7 +104,8 @@ fn values_of_the_largest_size_are_imported_and_restored() {
         assert_eq!(client.call(&["HSET", "hash", field, &half]), ":1");
     }
     let path = |name| cluster.dir().join(name).display().to_string();
-    let (lines, backups) = (path("lines"), path("backups"));
+    let lines = path("lines");
+    let backups = path("backups");
     cluster.ok(&["export", "redis-0", "--file", &lines]);
     cluster.ok(&["import", &lines, "--bucket", "redis-1"]);
     std::fs::create_dir(&backups).unwrap();

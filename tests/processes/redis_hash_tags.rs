@@ -48,7 +48,7 @@ fn transfer(client: &mut RedisClient, way: usize) -> bool {
 
 #[test]
 #[ignore = "slow"]
-fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
+fn transfers_within_a_hash_tag_are_atomic_and_never_lost() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let connect = |number: usize| RedisClient::connect(&addresses[number % 3]);
     assert_eq!(call(&mut connect(0), "MSET {t}a 0 {t}b 0"), "+OK");
@@ -60,7 +60,8 @@ fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
     ];
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (_stop, is_over) = (StopOnDrop(&is_over), &is_over);
+        let _stop = StopOnDrop(&is_over);
+        let is_over = &is_over;
         for (number, lines) in readers.into_iter().enumerate() {
             let mut client = connect(number);
             scope.spawn(move || {
@@ -69,12 +70,14 @@ fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
                 }
             });
         }
-        let writers = (0..9).map(|number| {
-            let mut client = connect(number);
-            let attempts = std::iter::repeat_with(move || transfer(&mut client, number / 3));
-            scope.spawn(|| attempts.filter(|is_done| *is_done).take(30).count())
-        });
-        for writer in Vec::from_iter(writers) {
+        let writers: Vec<_> = (0..9)
+            .map(|number| {
+                let mut client = connect(number);
+                let attempts = std::iter::repeat_with(move || transfer(&mut client, number / 3));
+                scope.spawn(|| attempts.filter(|is_done| *is_done).take(30).count())
+            })
+            .collect();
+        for writer in writers {
             writer.join().unwrap();
         }
     });
@@ -83,7 +86,7 @@ fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
 
 #[test]
 #[ignore = "slow"]
-fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
+fn exec_writes_to_no_hash_tag_if_a_watched_key_changed() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     let elsewhere = ["MULTI", "INCR elsewhere", "EXEC"];
@@ -113,7 +116,7 @@ fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
 }
 
 #[test]
-fn watch_notices_a_value_that_came_and_went() {
+fn watch_detects_a_key_that_was_created_and_deleted() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     let cases = [
@@ -190,7 +193,7 @@ fn a_script_can_catch_the_error_for_a_second_hash_tag() {
 
 #[test]
 #[ignore = "slow"]
-fn what_reaches_a_second_hash_tag_stores_nothing() {
+fn accessing_a_second_hash_tag_stores_nothing() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let script = "EVAL \"redis.call('SET', 'a', 1) redis.call('GET', 'b') return 1\" 0";
@@ -232,7 +235,7 @@ fn a_connection_keeps_its_order_within_a_hash_tag() {
 /// A prefix in braces gives all keys of an application one hash tag.
 #[test]
 #[ignore = "slow"]
-fn commands_beyond_the_limits_of_a_batch_are_divided() {
+fn commands_that_exceed_the_batch_limits_are_split() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let keys: Vec<String> = (0..2_500).map(|n| format!("{{app}}:{n}")).collect();
@@ -248,8 +251,10 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
     assert_eq!(sum(&client.call(&with_keys("MGET"))), 2_500);
 
     // Each of these is small, and together they make more than one write can carry.
-    let grow = keys[..12].iter().map(|k| format!("SETRANGE {k} 3999999 x"));
-    let grow: Vec<String> = grow.collect();
+    let grow: Vec<String> = keys[..12]
+        .iter()
+        .map(|k| format!("SETRANGE {k} 3999999 x"))
+        .collect();
     let replies = client.exchange((grow.join("\r\n") + "\r\n").as_bytes(), 12);
     assert_eq!(replies, [":4000000"; 12]);
     // A small transaction does not lose its promise because its keys have grown.
@@ -273,7 +278,7 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
 
 #[test]
 #[ignore = "slow"]
-fn a_large_value_breaks_no_promise_of_a_command_with_several_keys() {
+fn multi_key_commands_keep_their_guarantees_with_large_values() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let mut fits = |len: &usize| call(&mut client, &format!("SETRANGE a {len} x")).starts_with(':');

@@ -104,7 +104,7 @@ fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
 
 #[test]
 #[ignore = "slow"]
-fn what_setrange_creates_counts_as_if_it_was_sent() {
+fn bytes_created_by_setrange_count_as_request_bytes() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let mut transaction = |keys: [&str; 2]| {
@@ -126,7 +126,7 @@ fn what_setrange_creates_counts_as_if_it_was_sent() {
 
 #[test]
 #[ignore = "slow"]
-fn a_pattern_has_a_budget() {
+fn keys_rejects_patterns_that_are_too_expensive() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let sets = (0..200).map(|number| format!("SET {}{number:04} v\r\n", "a".repeat(1_000)));
@@ -141,7 +141,7 @@ fn a_pattern_has_a_budget() {
 
 #[test]
 #[ignore = "slow"]
-fn no_script_ends_the_node_or_reaches_an_internal_command() {
+fn scripts_cannot_crash_the_node_or_call_internal_commands() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let before = peak_mib(&mut cluster);

@@ -12,8 +12,13 @@ const INCREMENT: &str = "return redis.call('INCR', KEYS[1])";
 
 /// How many requests the first node has responded for its own clients.
 fn requests(cluster: &Cluster) -> u64 {
-    let metrics = http().get(format!("{}/metrics", cluster.origin(1))).call();
-    let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
+    let metrics = http()
+        .get(format!("{}/metrics", cluster.origin(1)))
+        .call()
+        .unwrap()
+        .body_mut()
+        .read_to_string()
+        .unwrap();
     let lines = metrics
         .lines()
         .filter(|line| line.starts_with("quorate_requests_total"));
@@ -61,7 +66,8 @@ fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
 
     // A script that exceeds a limit fails alone, and commands keep their place between scripts.
     let endless = eval("redis.call('INCR', KEYS[1]) while true do end", "n");
-    let (one, get) = (eval(INCREMENT, "n"), b"GET n\r\n".to_vec());
+    let one = eval(INCREMENT, "n");
+    let get = b"GET n\r\n".to_vec();
     let replies = client.exchange(&[&one[..], &endless, &one, &get, &one].concat(), 5);
     assert!(replies[1].contains("timed out after 1 s"), "{replies:?}");
     assert_eq!(
@@ -91,7 +97,7 @@ fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
 
 #[test]
 #[ignore = "slow"]
-fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
+fn scripts_succeed_on_a_key_contended_by_all_nodes() {
     let (_cluster, addresses) = start_redis(3, &[]);
     assert_eq!(
         RedisClient::connect(&addresses[0]).call(&["SET", "n", "0"]),
@@ -99,7 +105,8 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
     );
     let is_over = AtomicBool::new(false);
     let replies: Vec<String> = std::thread::scope(|scope| {
-        let (addresses, is_over) = (&addresses, &is_over);
+        let addresses = &addresses;
+        let is_over = &is_over;
         let increments = [0, 1, 2, 0].map(|node| {
             scope.spawn(move || {
                 let mut client = RedisClient::connect(&addresses[node]);
@@ -109,15 +116,16 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
             })
         });
         let stop = StopOnDrop(is_over);
-        let scripts = (0..30).map(|number| {
-            scope.spawn(move || {
-                let mut client = RedisClient::connect(&addresses[number % 3]);
-                (0..20)
-                    .map(|_| client.call(&["EVAL", INCREMENT, "1", "n"]))
-                    .collect::<Vec<_>>()
+        let scripts: Vec<_> = (0..30)
+            .map(|number| {
+                scope.spawn(move || {
+                    let mut client = RedisClient::connect(&addresses[number % 3]);
+                    (0..20)
+                        .map(|_| client.call(&["EVAL", INCREMENT, "1", "n"]))
+                        .collect::<Vec<_>>()
+                })
             })
-        });
-        let scripts: Vec<_> = scripts.collect();
+            .collect();
         let mut replies: Vec<String> = scripts
             .into_iter()
             .flat_map(|s| s.join().unwrap())
@@ -145,7 +153,7 @@ fn a_setting_turns_scripts_off() {
 
 #[test]
 #[ignore = "slow"]
-fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
+fn concurrent_renames_have_one_winner_and_accurate_replies() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let [mut first, mut second] = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
     for round in 0..30 {
@@ -176,8 +184,9 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
     let (cluster, addresses) = start_redis(2, &[]);
     let mut clients = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
     // All keys are in two of the 256 partitions, so that each of these takes several pages.
-    let keys = (0..).map(|number| format!("k{number}"));
-    let keys = keys.filter(|key| quorate_ring::key_hash("redis-0", key.as_bytes()) >> 57 == 1);
+    let keys = (0..)
+        .map(|number| format!("k{number}"))
+        .filter(|key| quorate_ring::key_hash("redis-0", key.as_bytes()) >> 57 == 1);
     let sets: Vec<String> = keys
         .take(5_000)
         .map(|key| format!("SET {key} v\r\n"))
@@ -188,7 +197,9 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
         assert_eq!(replies, ["+OK"; 100]);
     }
     for nodes in [1, 2] {
-        let (mut cursor, mut keys, before) = ("0".to_owned(), Vec::new(), requests(&cluster));
+        let mut cursor = "0".to_owned();
+        let mut keys = Vec::new();
+        let before = requests(&cluster);
         for node in (0..nodes).cycle() {
             let reply = clients[node].call(&["SCAN", &cursor]);
             let words: Vec<&str> = reply.split(' ').collect();
@@ -228,7 +239,7 @@ fn a_script_sees_the_expiries_that_are_stored() {
 
 #[test]
 #[ignore = "slow"]
-fn reads_work_beside_writes_that_a_full_disk_rejects() {
+fn reads_succeed_while_a_full_disk_rejects_writes() {
     let (cluster, addresses) = start_redis(1, &["--disk-reserve", "9999GiB"]);
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);

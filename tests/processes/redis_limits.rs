@@ -49,7 +49,7 @@ fn a_limit_rejects_a_whole_script_also_inside_pcall() {
 
 #[test]
 #[ignore = "slow"]
-fn a_limit_rejects_all_that_a_transaction_does_to_its_hash_tag() {
+fn exceeding_a_limit_rejects_all_transaction_writes_to_the_hash_tag() {
     let (_cluster, mut client) = start();
     let long = "{q}".repeat(400);
     let many = String::from_iter((0..1_000).map(|number| format!(" {{q}}{number}")));
@@ -96,7 +96,7 @@ fn a_heavy_transaction_on_one_key_is_rejected_and_not_split() {
     let (_cluster, mut client) = start();
     let members = String::from_iter((0..9_000).map(|number| format!(" 0 {number}")));
     let add = format!("ZADD z{members}");
-    assert_eq!(client.call(&Vec::from_iter(add.split(' '))), ":9000");
+    assert_eq!(client.call(&add.split(' ').collect::<Vec<_>>()), ":9000");
     let reads = ["ZRANGE z 0 9"; 100];
     let lines = [&["ZADD z 1 flag"], &reads[..], &["ZADD z 0 flag"]].concat();
     assert!(multi(&mut client, &lines).starts_with("*102 -ERR"));

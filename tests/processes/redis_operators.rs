@@ -47,7 +47,7 @@ fn rejected_commands_are_in_the_metrics_the_log_and_the_status() {
 
 #[test]
 #[ignore = "slow"]
-fn the_handshake_of_a_current_client_is_no_rejection() {
+fn a_modern_client_handshake_is_not_counted_as_a_rejection() {
     let (cluster, addresses) = start_redis(1, &[]);
     let commands = "CLIENT MAINT_NOTIFICATIONS ON\r\nCLIENT LIST\r\n";
     let replies = call_redis(&addresses[0], commands);
@@ -65,8 +65,13 @@ fn a_gateway_counts_its_own_redis_clients() {
     let options = ["--redis-listen", &redis];
     let (_gateway, address) = start_gateway(&cluster, &["read"], &options);
     let _ = call_redis(&redis, "XADD a * b c\r\n");
-    let metrics = http().get(format!("http://{address}/metrics")).call();
-    let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
+    let metrics = http()
+        .get(format!("http://{address}/metrics"))
+        .call()
+        .unwrap()
+        .body_mut()
+        .read_to_string()
+        .unwrap();
     let line = format!("{} 1\n", commands_total("xadd", "unsupported"));
     assert!(metrics.contains(&line), "{metrics}");
 }
@@ -85,7 +90,9 @@ fn each_frontend_logs_its_rejected_connections_once_with_the_setting() {
         assert_ne!(std::io::read_to_string(last).unwrap(), "");
     }
     let log = await_log(cluster.node(1), "set http_client_percent", 2);
-    let logged = log.lines().filter(|l| l.contains("http_client_percent"));
-    let logged = logged.filter(|line| line.contains("127.0.0.1"));
+    let logged = log
+        .lines()
+        .filter(|l| l.contains("http_client_percent"))
+        .filter(|line| line.contains("127.0.0.1"));
     assert_eq!(logged.count(), 2, "{log}");
 }

@@ -4,7 +4,7 @@ use crate::common::{call_redis, start_redis};
 
 #[test]
 #[ignore = "slow"]
-fn a_hostile_script_fails_alone_and_changes_nothing() {
+fn a_hostile_script_fails_without_side_effects() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let address = addresses[0].clone();
     let many = "local s=('x'):rep(8e6) local t={} for i=1,1000 do t[i]=s end";

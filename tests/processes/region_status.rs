@@ -31,8 +31,11 @@ fn spread(network: &Network) {
 
 /// The status of the link from one region to another, as reported by the nodes of the first.
 fn link(overview: &Value, from: &str, to: &str) -> Value {
-    let mut links = overview["links"].as_array().expect("a list").iter();
-    let link = links.find(|link| link["from"] == from && link["to"] == to);
+    let link = overview["links"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .find(|link| link["from"] == from && link["to"] == to);
     link.expect("a node of the region answered").clone()
 }
 
@@ -94,8 +97,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let cut_off = table("ap is cut off");
     assert!(cut_off.contains("2 nodes in ap"), "{cut_off}");
     assert!(!cut_off.contains("node-3") && !cut_off.contains("node-6"));
-    let warnings = cut_off.lines().filter(|line| is_warning(line));
-    let warnings: Vec<&str> = warnings.collect();
+    let warnings: Vec<&str> = cut_off.lines().filter(|line| is_warning(line)).collect();
     assert_eq!(warnings.len(), 1, "{cut_off}");
     let words = "critical[region_unreachable]: Region ap has been";
     assert!(warnings[0].starts_with(words), "{cut_off}");
@@ -123,7 +125,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
 /// With `--nocapture`, the test prints the output of `quorate status` for the documentation.
 #[test]
 #[ignore = "slow"]
-fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
+fn a_lagging_link_is_reported_until_its_backlog_shrinks() {
     let mut cluster = Cluster::init_as(2, 0, &["--regions", "eu,us"]);
     let network = network::between(&cluster, 2, 1);
     let narrow = Link {

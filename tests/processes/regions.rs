@@ -100,7 +100,8 @@ fn a_gateway_reports_its_moves_or_stays_in_its_region() {
         let config = cluster.client_config().with_file_name(name);
         let rest = fs::read_to_string(cluster.client_config()).unwrap();
         fs::write(&config, format!("region = \"eu\"\n{setting}\n{rest}")).unwrap();
-        let (mut command, address) = (quorate_command(), free_address());
+        let mut command = quorate_command();
+        let address = free_address();
         command.args(["gateway", "--http-listen", &address, "--config"]);
         let process = Process::start(command.arg(config), cluster.dir(), name);
         let ready = format!("http://{address}/readyz");

@@ -1,16 +1,14 @@
 //! This version reads what every earlier release has written: data directories, backups, exports,
 //! and what clients keep. `cargo run --example record_release` makes these samples.
-//!
-//! Of previews, it reads the backups and the exports, and rejects the data directories.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate_tests::release::{
-    ARCHIVE, BASE_PORT, HOST, NEXT_LEVEL, NODES, canonical, contents, exported, has_all, record,
-    releases, tar,
+    ARCHIVE, BASE_PORT, HOST, NEXT_LEVEL, NODES, canonical, exported, has_all, record, releases,
+    tar,
 };
-use quorate_tests::{Cluster, http, run};
+use quorate_tests::{Cluster, http};
 use serde_json::Value as Json;
 
 /// Checks that a cluster has everything that the samples contain.
@@ -34,21 +32,9 @@ fn unpack(folder: &Path) -> Cluster {
     Cluster::existing(dir, HOST, BASE_PORT, NODES)
 }
 
-/// The lines of a sample export, with the property names that this version writes.
+/// The lines of a sample export.
 fn samples_in(folder: &Path) -> Vec<Json> {
-    let mut lines = canonical(&fs::read(folder.join("export.ndjson")).expect("an export"));
-    for line in &mut lines {
-        let Some(Json::Object(properties)) = line.get_mut("properties") else {
-            continue;
-        };
-        if let Some(keyspace) = properties.remove("replica_set") {
-            properties.insert("keyspace".to_owned(), keyspace);
-        }
-        if properties["kind"] == "register" {
-            properties["kind"] = "multi-value".into();
-        }
-    }
-    lines
+    canonical(&fs::read(folder.join("export.ndjson")).expect("an export"))
 }
 
 fn read_release(folder: &Path) {
@@ -73,8 +59,11 @@ fn read_release(folder: &Path) {
     let get = || http().get(&url).header("Authorization", &token);
     let read = get().header("Quorate-Session", text("session")).call();
     assert_eq!(read.expect("a response").status(), 300, "two values");
-    let put = http().put(&url).header("Authorization", &token);
-    let put = put.header("Quorate-Context", text("context")).send("both");
+    let put = http()
+        .put(&url)
+        .header("Authorization", &token)
+        .header("Quorate-Context", text("context"))
+        .send("both");
     assert_eq!(put.expect("a response").status(), 204);
     let mut read = get().call().expect("a response");
     assert_eq!(read.status(), 200, "the context replaces both siblings");
@@ -89,7 +78,8 @@ fn restore_and_import(folder: &Path, old: &Cluster) {
     let new = Cluster::start(3);
     let backup = old.dir().join("backup");
     let path = |name: &str| backup.join(name).display().to_string();
-    let (from, key) = (path("files"), path("backup.key"));
+    let from = path("files");
+    let key = path("backup.key");
     let _ = new
         .cli(&["backup", "restore", "--from", &from, "--key", &key])
         .expect(0);
@@ -121,58 +111,4 @@ fn every_release_can_be_read() {
         }
     ));
     releases().iter().for_each(|folder| read_release(folder));
-}
-
-fn preview_folder(preview: &str) -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    root.join("../../tests/releases/previews").join(preview)
-}
-
-fn reject_and_move(preview: &str) {
-    let folder = preview_folder(preview);
-    let old = unpack(&folder);
-    let before = contents(old.dir());
-    let rejected = run(&mut old.server(1)).expect(1);
-    for words in [
-        "incompatible data directory",
-        "quorate backup create",
-        "quorate import",
-    ] {
-        assert!(rejected.stderr.contains(words), "{rejected:?}");
-    }
-    assert!(contents(old.dir()) == before, "the files have changed");
-    restore_and_import(&folder, &old);
-}
-
-#[test]
-#[ignore = "slow"]
-fn version_0_1_0_is_rejected_and_its_data_can_be_moved() {
-    reject_and_move("0.1.0");
-}
-
-/// Its directory names version 0.2.0 and a level, but no format.
-#[test]
-#[ignore = "slow"]
-fn a_preview_of_0_2_0_is_rejected_and_its_data_can_be_moved() {
-    reject_and_move("b2741255");
-}
-
-/// Its backup and export contain the bucket properties `replica_set` and `kind=register`. A key, a
-/// value and a keyspace use the same words, and must not change.
-#[test]
-#[ignore = "slow"]
-fn former_property_names_are_translated_in_backups_and_exports() {
-    reject_and_move("format-13");
-
-    // In an empty cluster, the import creates the buckets itself.
-    let folder = preview_folder("format-13");
-    let new = Cluster::start(3);
-    new.ok(&["import", &folder.join("export.ndjson").to_string_lossy()]);
-    has_samples(&new, &samples_in(&folder), "export");
-
-    // The new cluster can keep using the old backup location.
-    let old = unpack(&folder);
-    let path = |name: &str| old.dir().join(name).display().to_string();
-    let (location, key) = (path("backup/files"), path("backup/backup.key"));
-    new.ok(&["backup", "create", "--to", &location, "--key", &key]);
 }

@@ -95,7 +95,8 @@ fn a_node_recovers_when_its_disk_has_room_again() {
     let mut acknowledged = Vec::new();
     let mut number = 0;
     let mut put_until = |cluster: &Cluster, done: &mut dyn FnMut(u16) -> bool| loop {
-        let (key, value) = (format!("{number}"), noise(number, 2_000));
+        let key = format!("{number}");
+        let value = noise(number, 2_000);
         number += 1;
         let status = put(cluster, 1, &key, "w=3", &value);
         if status == 204 {
@@ -163,7 +164,8 @@ fn a_node_recovers_when_it_can_open_files_again() {
     let mut acknowledged = Vec::new();
     // This is more than the database keeps in memory. So it has to open new files.
     for number in 0..10 {
-        let (key, value) = (format!("large-{number}"), noise(number, 8_000_000));
+        let key = format!("large-{number}");
+        let value = noise(number, 8_000_000);
         if put(&cluster, 2, &key, "w=2", &value) == 204 {
             acknowledged.push((key, value));
         }

@@ -117,7 +117,8 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     }
     // Copy the directory of node 3 while the node is down.
     cluster.stop_node(3, CLOSE_MAX);
-    let (dir, older) = (cluster.data_dir(3), cluster.dir().join("older"));
+    let dir = cluster.data_dir(3);
+    let older = cluster.dir().join("older");
     copy(&dir, &older);
     cluster.start_node_with(3, short_intervals);
     cluster.await_all();

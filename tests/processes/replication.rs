@@ -71,9 +71,11 @@ fn assert_stored(cluster: &Cluster, expected: u64) {
     let stored = || -> Option<u64> {
         let status = cluster.cli(&["status", "-o", "json"]).json();
         let of_node = |node: &Json| {
-            node["keys"]
-                .as_u64()
-                .filter(|_| node["keys_counted"] == true)
+            if node["keys_counted"] == true {
+                node["keys"].as_u64()
+            } else {
+                None
+            }
         };
         status["nodes"].as_array()?.iter().map(of_node).sum()
     };
@@ -100,7 +102,8 @@ impl MarkerValues {
         let mut marks = Vec::new();
         for bucket in buckets {
             for bytes in VALUE_BYTES {
-                let (key, value) = (random_text(8), random_text(bytes));
+                let key = random_text(8);
+                let value = random_text(bytes);
                 // A block boundary may split a mark, so there are several copies.
                 for copy in 0..3 {
                     put(cluster, bucket, &format!("{key}-{copy}"), &value);
@@ -240,8 +243,11 @@ fn check_plan(cluster: &Cluster) {
     let plan = || cluster.ok(&["cluster", "plan", "-o", "json"]).json();
     let bytes_of = |name: &str| {
         let plan = plan();
-        let mut sets = plan["keyspaces"].as_array()?.iter();
-        sets.find(|set| set["after"]["name"] == name)?["bytes_copied"].as_u64()
+        plan["keyspaces"]
+            .as_array()?
+            .iter()
+            .find(|set| set["after"]["name"] == name)?["bytes_copied"]
+            .as_u64()
     };
     let has_bytes = wait_until(BOUND, || bytes_of("shop") > Some(0));
     assert!(has_bytes && bytes_of("default") == Some(0), "{}", plan());

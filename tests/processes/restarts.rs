@@ -42,7 +42,8 @@ fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
     cluster.ok(&create);
     let _gateway = start_gateway(&cluster, &["write"], &["--redis-listen", &at_gateway]);
 
-    let (rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let rounds = AtomicUsize::new(0);
+    let stop = AtomicBool::new(false);
     let let_clients_work = || {
         let enough = rounds.load(Ordering::Relaxed) + 40;
         assert!(wait_until(START_MAX, || rounds.load(Ordering::Relaxed) > enough));

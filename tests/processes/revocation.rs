@@ -59,7 +59,7 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
     let plan = format!("cluster plan --join {}", file.display());
     let is_rejected = || {
         cluster
-            .cli(&Vec::from_iter(plan.split(' ')))
+            .cli(&plan.split(' ').collect::<Vec<_>>())
             .stderr
             .contains("was removed")
     };
@@ -85,13 +85,15 @@ fn a_node_that_has_left_gets_nothing_until_it_is_enrolled_again() {
     cluster.start_node(3);
     cluster.await_all();
 
-    let (new, data) = (cluster.dir().join("new"), cluster.data_dir(4));
+    let new = cluster.dir().join("new");
+    let data = cluster.data_dir(4);
     let issue = format!("certificates issue node-4 {}", new.display());
     run(&cluster, 2, &format!("{issue} --generation 999999999"));
     run(&cluster, 0, &issue);
     let swap_files = || {
         for name in ["node.pem", "node.key"] {
-            let (used, other) = (data.with_file_name(name), new.join(name));
+            let used = data.with_file_name(name);
+            let other = new.join(name);
             fs::rename(&used, new.join("swapped")).unwrap();
             fs::rename(&other, &used).unwrap();
             fs::rename(new.join("swapped"), &other).unwrap();
@@ -139,7 +141,8 @@ fn an_operator_revokes_a_node_unless_it_is_a_member() {
 
     // The node checks this too, and keeps a later `cli` possible.
     let (runtime, client) = connect(cluster.client_config());
-    let (mut member, mut future) = (Revocations::default(), Revocations::default());
+    let mut member = Revocations::default();
+    let mut future = Revocations::default();
     member.revoke_node(NodeId(1), 1);
     future.revoke_client("cli", u64::MAX);
     for (revoked, words) in [
@@ -182,7 +185,8 @@ fn a_revocation_ends_watches_and_survives_an_overwritten_table() {
     let mut cluster = start(1);
     let shop = TokenClient::new(&cluster, 1, &create_token(&cluster, "shop"));
     assert!(wait_until(BOUND, || shop.put("b/keys/k") == Ok(204)));
-    let (old, new) = (cluster.dir().join("old"), cluster.dir().join("new"));
+    let old = cluster.dir().join("old");
+    let new = cluster.dir().join("new");
     let issue = |dir: &Path| format!("certificates issue app {} --role read", dir.display());
     run(&cluster, 0, &issue(&old));
     let (app_runtime, app) = connect(old.join("client.toml"));
@@ -193,8 +197,14 @@ fn a_revocation_ends_watches_and_survives_an_overwritten_table() {
     });
     let (runtime, operator) = connect(cluster.client_config());
     let system = operator.for_commands().bucket(CLUSTER_BUCKET);
-    let table = runtime.block_on(async { system.get(ACCESS_KEY).await });
-    let table = table.unwrap().unwrap().siblings[0].value.data.to_vec();
+    let table = runtime
+        .block_on(async { system.get(ACCESS_KEY).await })
+        .unwrap()
+        .unwrap()
+        .siblings[0]
+        .value
+        .data
+        .to_vec();
 
     run(&cluster, 0, "access revoke shop");
     run(&cluster, 0, "access revoke app");

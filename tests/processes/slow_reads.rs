@@ -25,7 +25,8 @@ fn a_node_is_unhealthy_while_its_reads_hang() {
     };
     cluster.start_all_with(settings);
     // Each value has a block of its own.
-    let (key, value) = (|i: usize| format!("key-{i}"), "v".repeat(5_000));
+    let key = |i: usize| format!("key-{i}");
+    let value = "v".repeat(5_000);
     let mut client = RedisClient::connect(&address);
     for i in 0..KEYS {
         assert_eq!(client.call(&["SET", &key(i), &value]), "+OK");

@@ -28,7 +28,8 @@ fn start_on_volume(cluster: &mut Cluster, number: u16, size: &str) {
         Some(0),
         "this test needs user namespaces: {probe:?}"
     );
-    let (server, mut command) = (cluster.server(number), on_volume());
+    let server = cluster.server(number);
+    let mut command = on_volume();
     if number == 1 {
         // The founding marker of `quorate init` is not on this volume.
         command.args([
@@ -75,14 +76,15 @@ fn a_small_volume_rejects_values_and_still_accepts_deletes() {
 
 #[test]
 #[ignore = "needs user namespaces"]
-fn three_full_nodes_get_three_more_and_accept_writes_again() {
+fn a_full_cluster_accepts_writes_again_after_three_nodes_join() {
     let mut cluster = Cluster::init_with_capacity(3, 3);
     // Node 3 is full first, so it lacks the last writes.
     for (number, size) in [(1, "300m"), (2, "300m"), (3, "294m")] {
         start_on_volume(&mut cluster, number, size);
     }
     cluster.await_all();
-    let (http, url) = (http(), cluster.url(1, "files", ""));
+    let http = http();
+    let url = cluster.url(1, "files", "");
     // Tables and blob files free their space in different ways.
     let value = |key: usize| {
         random_value(
@@ -99,7 +101,8 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         response.unwrap().status().as_u16()
     };
     // Each attempt has a new key, because a put that is repeated after a 504 can leave siblings.
-    let (mut stored, mut next_key) = (Vec::new(), 0);
+    let mut stored = Vec::new();
+    let mut next_key = 0;
     let mut put_next = |query| {
         next_key += 1;
         let status = put(next_key, query);
@@ -107,7 +110,8 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         status
     };
     // A compaction can fill a disk for a moment.
-    let (mut accepted, mut rejections) = (0, 0);
+    let mut accepted = 0;
+    let mut rejections = 0;
     let stays_full = wait_until(START_MAX * 10, || {
         while put_next("") == 204 {
             (accepted, rejections) = (accepted + 1, 0);

@@ -149,8 +149,7 @@ fn an_import_restores_siblings_beyond_the_limit() {
         put(value, None);
     }
     let old = export();
-    let held = cluster.ok(&["get", "b", "k", "-o", "json"]);
-    let held = held.json();
+    let held = cluster.ok(&["get", "b", "k", "-o", "json"]).json();
     put("new-a", held["context"].as_str());
     for value in ["new-b", "new-c"] {
         put(value, None);
@@ -170,8 +169,7 @@ fn an_import_restores_siblings_beyond_the_limit() {
     let merged = serde_json::json!({"bucket": "b", "key": "merged", "siblings": siblings});
     fs::write(&file, merged.to_string()).expect("a file");
     assert_eq!(stored(&[]), 1);
-    let all = cluster.ok(&["get", "b", "merged", "-o", "json"]);
-    let all = all.json();
+    let all = cluster.ok(&["get", "b", "merged", "-o", "json"]).json();
     assert_eq!(all["siblings"].as_array().map(Vec::len), Some(192));
 
     // In a last-writer-wins bucket, a key has only one value. So the import rejects the line and
@@ -298,7 +296,7 @@ fn an_interrupted_import_is_run_again() {
 /// An export contains the properties of its bucket, and an import creates the bucket with them.
 #[test]
 #[ignore = "slow"]
-fn an_import_creates_the_bucket_as_it_was() {
+fn an_import_recreates_the_bucket_with_its_properties() {
     let cluster = Cluster::start(3);
     let create = ["bucket", "create", "tags", "--kind", "set", "--n", "2"];
     cluster.ok(&create);
@@ -307,7 +305,8 @@ fn an_import_creates_the_bucket_as_it_was() {
         let shown = cluster.ok(&["bucket", "show", "tags"]);
         shown.text().to_owned()
     };
-    let (before, out) = (show(), cluster.dir().join("out"));
+    let before = show();
+    let out = cluster.dir().join("out");
     let export = ["export", "tags", "--file", text(&out)];
     cluster.ok(&export);
     let drop = ["bucket", "drop", "tags", "--confirm", "tags"];
@@ -413,7 +412,7 @@ fn a_put_that_a_creation_has_missed_is_named_and_exported() {
 /// One node cannot have two replicas, so it rejects `n=2`. The import takes over the kind.
 #[test]
 #[ignore = "slow"]
-fn an_import_continues_without_impossible_properties() {
+fn an_import_skips_bucket_properties_that_the_cluster_rejects() {
     let cluster = Cluster::start(1);
     let lines = "{\"bucket\":\"b\",\"properties\":{\"kind\":\"lww\",\"n\":2}}\n\
                  {\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\"}\n";
@@ -447,8 +446,10 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     };
     assert_eq!(import(), 2);
     for key in ["one", "siblings"] {
-        let got = http().get(cluster.url(1, "b", key)).call();
-        let got = got.expect("a response");
+        let got = http()
+            .get(cluster.url(1, "b", key))
+            .call()
+            .expect("a response");
         assert!(got.status().as_u16() <= 300, "{got:?}");
         assert!(got.headers().get("quorate-expires").is_none(), "{got:?}");
     }
@@ -478,8 +479,8 @@ fn two_imports_at_the_same_time_store_everything_once() {
         for mut import in [import(), import()] {
             assert!(import.wait().expect("it ends").success());
         }
-        let exported = cluster.ok(&["export", "hits"]);
-        let exported = exported.text().split_once('\n').expect("properties").1;
+        let output = cluster.ok(&["export", "hits"]);
+        let (_, exported) = output.text().split_once('\n').expect("properties");
         assert_eq!(exported, lines);
         assert_eq!(cluster.ok(&["export", "plain"]).text(), plain);
     };
@@ -505,7 +506,7 @@ fn no_key_is_skipped_after_a_full_disk() {
         // The limit is in units of 512 bytes.
         let limited = format!("trap '' XFSZ; ulimit -f 200; exec \"$0\" {command} b > \"$1\"");
         let mut shell = Command::new("/bin/sh");
-        let shell = shell.args(["-c", &limited]).arg(quorate()).arg(&out);
+        shell.args(["-c", &limited]).arg(quorate()).arg(&out);
         let ended = run(shell.env("QUORATE_CONFIG", cluster.client_config()));
         ended.expect(1).stderr
     };

@@ -22,8 +22,13 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
         .call()
         .expect("a response");
     assert_eq!(response.status(), 200);
-    let expires = response.headers().get("quorate-expires");
-    let expires = expires.expect("it ends").to_str().expect("text").to_owned();
+    let expires = response
+        .headers()
+        .get("quorate-expires")
+        .expect("it ends")
+        .to_str()
+        .expect("text")
+        .to_owned();
     assert!(expires.ends_with('Z'), "{expires}");
 
     cluster.ok(&["bucket", "create", "short", "--ttl", "1s"]);
@@ -45,8 +50,8 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     assert!(kept.headers().get("quorate-expires").is_none());
 
     // An export contains the expiry time, and an import does not extend it.
-    let out = cluster.dir().join("out");
-    let out = out.to_str().expect("a path of text");
+    let out_path = cluster.dir().join("out");
+    let out = out_path.to_str().expect("a path of text");
     cluster.ok(&["export", "b", "--file", out]);
     let exported = std::fs::read_to_string(out).expect("it is there");
     assert!(exported.contains(&expires), "{exported}");

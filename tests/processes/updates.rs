@@ -92,11 +92,12 @@ fn a_cluster_is_updated_node_by_node_and_back() {
         to: Path::new(env!("CARGO_TARGET_TMPDIR")).join("updates"),
         recorder: &recorder,
     };
-    let clients =
-        (0..CLIENTS).map(|process| Client::with_long_timeout(&cluster, NODES, process, &recorder));
-    let clients: Vec<Client<'_>> = clients.collect();
+    let clients: Vec<Client<'_>> = (0..CLIENTS)
+        .map(|process| Client::with_long_timeout(&cluster, NODES, process, &recorder))
+        .collect();
     let mut last = Client::with_long_timeout(&cluster, NODES, CLIENTS, &recorder);
-    let (ended, restarting) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let ended = AtomicBool::new(false);
+    let restarting = AtomicUsize::new(0);
     let majority = Quorums {
         all: (2, 2),
         primaries: (0, 0),
@@ -107,7 +108,8 @@ fn a_cluster_is_updated_node_by_node_and_back() {
         let stop_clients = StopOnDrop(&ended);
         let mut running = Vec::new();
         for (process, mut client) in clients.into_iter().enumerate() {
-            let (ended, restarting) = (&ended, &restarting);
+            let ended = &ended;
+            let restarting = &restarting;
             running.push(scope.spawn(move || {
                 let mut keys = Vec::new();
                 while !ended.load(Ordering::Relaxed) {
@@ -207,8 +209,11 @@ fn a_cluster_is_updated_node_by_node_and_back() {
 
     let sample: Vec<String> = keys.into_iter().step_by(10).collect();
     let shown = at_rest(&mut last, &[1, 2, 3], &sample);
-    let history = recorder.history().into_iter();
-    let history: Vec<_> = history.filter(|op| shown.contains_key(&op.key)).collect();
+    let history: Vec<_> = recorder
+        .history()
+        .into_iter()
+        .filter(|op| shown.contains_key(&op.key))
+        .collect();
     assert_eq!(check_consistency(&history, &shown), Vec::<String>::new());
 }
 

@@ -56,7 +56,7 @@ fn the_command_prints_each_change() {
     let cluster = Cluster::start(1);
     cluster.ok(&["put", "flags", "shop/a", "on"]);
     let start = |name, line: &str| {
-        let arguments = Vec::from_iter(line.split(' '));
+        let arguments: Vec<_> = line.split(' ').collect();
         Process::start(&mut cluster.command(&arguments), cluster.dir(), name)
     };
     let table = start("table", "watch flags --prefix shop/");
@@ -169,7 +169,8 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
         follower.expect(&json!({}));
         (bucket, follower)
     });
-    let (mut position, mut items) = (None, Vec::new());
+    let mut position = None;
+    let mut items = Vec::new();
     // The node keeps a change for a few seconds. A busy machine may need another attempt.
     assert!(wait_until(BOUND, || {
         for (bucket, _) in &followers {
@@ -241,7 +242,8 @@ fn a_watch_ends_with_503_if_its_node_is_cut_off() {
 fn a_watch_reports_no_absence_while_all_primaries_are_away() {
     let mut cluster = Cluster::start(5);
     let (runtime, client) = connect(cluster.client_config());
-    let (bucket, keys) = (client.bucket("b"), (0..100).map(|n| format!("k{n}")));
+    let bucket = client.bucket("b");
+    let keys = (0..100).map(|n| format!("k{n}"));
     for key in keys.clone() {
         let put = || runtime.block_on(bucket.put(&key, "v").w(3).pw(3).into_future());
         assert!(wait_until(BOUND, || put().is_ok()));

@@ -494,8 +494,10 @@ impl<'a> Client<'a> {
 
 /// The status of a response and its session token.
 fn status_and_token<B>(response: &Response<B>) -> (StatusCode, Option<String>) {
-    let token = response.headers().get(SESSION);
-    let token = token.map(|token| token.to_str().expect("it is base64").to_owned());
+    let token = response
+        .headers()
+        .get(SESSION)
+        .map(|token| token.to_str().expect("it is base64").to_owned());
     (response.status(), token)
 }
 

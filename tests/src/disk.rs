@@ -82,7 +82,8 @@ ssize_t pread64(int fd, void *buffer, size_t count, off64_t offset) {
 /// # Panics
 /// If the library does not compile.
 pub fn control(command: &mut Command, dir: &Path) {
-    let (source, library) = (dir.join("disk.c"), dir.join("disk.so"));
+    let source = dir.join("disk.c");
+    let library = dir.join("disk.so");
     if !library.exists() {
         std::fs::write(&source, SOURCE).expect("a writable directory");
         let mut compile = Command::new("cc");

@@ -23,8 +23,10 @@ pub fn between(cluster: &Cluster, nodes: u16, seed: u64) -> Network {
     let layout = fs::read(cluster.dir().join("cluster/layout.json")).expect("init wrote it");
     let layout: Json = serde_json::from_slice(&layout).expect("a layout is JSON");
     let specs = layout["nodes"].as_array().expect("a layout has nodes");
-    let regions = specs.iter().take(nodes.into());
-    let regions = regions.map(|spec| spec["region"].as_str().expect("a node has a region"));
+    let regions = specs
+        .iter()
+        .take(nodes.into())
+        .map(|spec| spec["region"].as_str().expect("a node has a region"));
     between_regions(cluster, &regions.collect::<Vec<_>>(), seed)
 }
 

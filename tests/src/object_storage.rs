@@ -53,8 +53,7 @@ impl ObjectStorage {
     pub fn has(&self, text: &str) -> bool {
         let listed = http()
             .get(format!("{}/backups?list-type=2", self.url))
-            .call();
-        let listed = listed
+            .call()
             .ok()
             .and_then(|mut response| response.body_mut().read_to_string().ok());
         listed.is_some_and(|listed| listed.contains(text))

@@ -118,8 +118,9 @@ fn fill(cluster: &Cluster) -> Json {
     fs::write(&file, lines()).expect("a file");
     cluster.ok(&["import", &file.to_string_lossy()]);
     let post = |node: u16, path: &str, body: &Json| {
-        let request = http().post(format!("{}{path}", cluster.origin(node)));
-        let request = request.header("Content-Type", "application/json");
+        let request = http()
+            .post(format!("{}{path}", cluster.origin(node)))
+            .header("Content-Type", "application/json");
         ok(request.send(body.to_string()).expect("a response"))
     };
     // Each node that changes a counter has its own part of it.
@@ -172,8 +173,11 @@ fn fill(cluster: &Cluster) -> Json {
     cluster.ok(&["delete", "carts", "deleted"]);
 
     let url = cluster.url(1, "carts", "siblings");
-    let read = http().get(url).header("Quorate-Session", "new").call();
-    let read = read.expect("a response");
+    let read = http()
+        .get(url)
+        .header("Quorate-Session", "new")
+        .call()
+        .expect("a response");
     let token = [
         "access",
         "create",
@@ -196,8 +200,10 @@ fn ok(response: Response<Body>) -> Response<Body> {
 }
 
 fn header(response: &Response<Body>, name: &str) -> String {
-    let value = response.headers().get(name);
-    let value = value.unwrap_or_else(|| panic!("no {name} in {response:?}"));
+    let value = response
+        .headers()
+        .get(name)
+        .unwrap_or_else(|| panic!("no {name} in {response:?}"));
     value.to_str().expect("text").to_owned()
 }
 
@@ -217,14 +223,16 @@ pub fn exported(cluster: &Cluster, samples: &[Json]) -> Vec<Json> {
 /// The lines of an export, with the siblings of each key sorted.
 #[must_use]
 pub fn canonical(export: &[u8]) -> Vec<Json> {
-    let lines = export.split(|byte| *byte == b'\n');
-    let lines = lines.filter(|line| !line.is_empty()).map(|line| {
-        let mut line: Json = serde_json::from_slice(line).expect("a line of JSON");
-        if let Some(siblings) = line.get_mut("siblings").and_then(Json::as_array_mut) {
-            siblings.sort_by_key(ToString::to_string);
-        }
-        line
-    });
+    let lines = export
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.is_empty())
+        .map(|line| {
+            let mut line: Json = serde_json::from_slice(line).expect("a line of JSON");
+            if let Some(siblings) = line.get_mut("siblings").and_then(Json::as_array_mut) {
+                siblings.sort_by_key(ToString::to_string);
+            }
+            line
+        });
     lines.collect()
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 type Layers = &'static [&'static str];
 
 #[test]
-fn node() {
+fn node_imports_follow_the_layers() {
     let layers = &[
         "admission api config feature_levels host_stats kinds logging permissions small_map time",
         "cluster",
@@ -24,7 +24,7 @@ fn node() {
 /// These modules share the state of one `Replica`. The test sees imports, but not calls of the
 /// replica's methods.
 #[test]
-fn replica() {
+fn replica_imports_follow_the_layers() {
     let layers = &[
         "Replica head large_counters notifications session units",
         "rows",
@@ -40,7 +40,7 @@ fn replica() {
 
 /// Each access to a row needs its `Family`, and the module `keys` builds the keys of all rows.
 #[test]
-fn node_names_column_families_and_builds_keys_only_in_the_rows_of_its_replica() {
+fn only_replica_rows_uses_column_families_and_builds_row_keys() {
     let rows = ["replica", "rows"].map(str::to_owned);
     let keys = ["replica", "rows", "keys"].map(str::to_owned);
     let mut wrong = Vec::new();
@@ -78,7 +78,7 @@ fn node_exposes_its_storage_only_to_the_driver() {
 /// These modules share the request table of one `Coordinator`, whose types are the lowest layer.
 /// The test sees imports, but not calls of the coordinator's methods.
 #[test]
-fn coordinator() {
+fn coordinator_imports_follow_the_layers() {
     let layers = &[
         "ATTEMPTS_MAX BucketCheck Coordinator KeyRead KeyReadResult RequestContext RequestKind \
          RequestState Subrequest Timer",
@@ -97,7 +97,7 @@ fn coordinator() {
 /// These modules add methods to one `NodeContext`, whose types are the lowest layer. The test sees
 /// imports, but not calls of these methods.
 #[test]
-fn context() {
+fn context_imports_follow_the_layers() {
     let layers = &[
         "NodeContext Peer Waiter",
         "backlog lag_probe reconcile timeouts tombstone_count",
@@ -109,10 +109,10 @@ fn context() {
 }
 
 #[test]
-fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
+fn only_kinds_and_feature_levels_refer_to_value_kinds() {
     let names_kind = |file: &Path| {
-        let code = code_in(&fs::read_to_string(file).expect("the file is readable"));
-        let code = code.replace("BucketKind::default", "");
+        let code = code_in(&fs::read_to_string(file).expect("the file is readable"))
+            .replace("BucketKind::default", "");
         let words = "ValueKind BucketKind:: crdt::Kind crdt::datatypes Redis redis Lww lww";
         words.split(' ').any(|word| code.contains(word))
     };
@@ -124,7 +124,7 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 }
 
 #[test]
-fn protocol() {
+fn protocol_imports_follow_the_layers() {
     let layers = &[
         "backoff codec fair_queue flow node_set lifecycle principal keyspaces revocations",
         "certificate_times health ids layouts expiry notify overload quorum redis_traffic \
@@ -143,7 +143,7 @@ fn protocol() {
 }
 
 #[test]
-fn report() {
+fn report_imports_follow_the_layers() {
     let layers = &[
         "alteration fixtures machines moves nodes warning",
         "availability keyspace_purge regions staged stalls",
@@ -155,7 +155,7 @@ fn report() {
 
 /// Several modules add methods to `Client` and `Bucket`. The test does not see calls of these.
 #[test]
-fn client() {
+fn client_imports_follow_the_layers() {
     let layers = &[
         "context crdt_serde local rejection dispatch_error value",
         "budget config latency liveness op_id quorum session ttl",
@@ -180,7 +180,7 @@ fn client() {
 }
 
 #[test]
-fn crdt() {
+fn crdt_imports_follow_the_layers() {
     assert_layers(
         "crdt",
         &[],
@@ -220,7 +220,7 @@ fn crdt() {
 }
 
 #[test]
-fn gateway() {
+fn gateway_imports_follow_the_layers() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
         "backend listener min_rate resource_pool run_queue tls",
@@ -243,7 +243,7 @@ fn gateway() {
 }
 
 #[test]
-fn redis_frontend() {
+fn redis_frontend_imports_follow_the_layers() {
     let layers = &["budget stats", "store", "pubsub", "execution", "connection"];
     assert_layers("gateway", &["redis"], layers);
     let store = &[
@@ -282,7 +282,7 @@ fn redis_frontend() {
 }
 
 #[test]
-fn server() {
+fn server_imports_follow_the_layers() {
     let layers = &[
         "feature_levels host",
         "config",
@@ -304,7 +304,7 @@ fn server() {
 
 /// The world names no workload or fault, and workloads and faults do not name each other.
 #[test]
-fn sim() {
+fn sim_imports_follow_the_layers() {
     let layers = &[
         "REQUESTS_SENT REQUESTS_SUCCEEDED Report clients fault_model focus formats history losses \
          network oracle profile random requests sessions topology types",
@@ -313,16 +313,17 @@ fn sim() {
         "faults workloads",
         "checkers",
         "simulation",
+        "main",
     ];
     assert_layers("sim", &[], layers);
 }
 
 #[test]
-fn every_way_to_write_an_import_is_found() {
+fn import_parser_handles_every_import_syntax() {
     let source = "use crate::{a::X, b::{Y, Z}};\nuse super::c;\n// crate::comment\n\
         fn f() { super::super::d::g(crate::E) }\n#[cfg(test)]\nmod tests { use crate::t; }";
-    let found = imports(source, &["m".to_owned(), "n".to_owned()]);
-    let found: Vec<String> = found.iter().map(|path| path.join("::")).collect();
+    let paths = imports(source, &["m".to_owned(), "n".to_owned()]);
+    let found: Vec<String> = paths.iter().map(|path| path.join("::")).collect();
     assert_eq!(found, ["a::X", "b::Y", "b::Z", "m::c", "d::g", "E"]);
 }
 
@@ -330,15 +331,17 @@ fn every_way_to_write_an_import_is_found() {
 /// the folder exports again is above all layers, unless a layer names it.
 fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
     let layer_of = |module: &str| {
-        let mut all = layers.iter();
-        all.position(|layer| layer.split(' ').any(|member| member == module))
+        layers
+            .iter()
+            .position(|layer| layer.split(' ').any(|member| member == module))
     };
     // The member of the folder to which a path leads.
     let member = |path: &[String]| match path.split_at_checked(folder.len()) {
         Some((first, [member, ..])) if first == folder => Some(member.clone()),
         _ => None,
     };
-    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut wrong = Vec::new();
     for (file, path) in modules(&sources_of(name), &[]) {
         let Some(module) = member(&path) else {
             continue;
@@ -388,8 +391,10 @@ fn modules(dir: &Path, parent: &[String]) -> Vec<(PathBuf, Vec<String>)> {
 /// A source file without its comments and tests.
 fn code_in(source: &str) -> String {
     let code = source.split("#[cfg(test)]\nmod tests {").next();
-    let lines = code.unwrap_or_default().lines();
-    let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
+    let lines = code
+        .unwrap_or_default()
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
     let code = lines.collect::<Vec<_>>().join("\n");
     code.replace("#[cfg(test)]\nuse crate::arbitrary::*;", "")
 }
@@ -397,7 +402,8 @@ fn code_in(source: &str) -> String {
 /// The paths within the crate that the code of a module names.
 fn imports(source: &str, module: &[String]) -> Vec<Vec<String>> {
     let code = code_in(source);
-    let (mut found, mut rest) = (Vec::new(), &code[..]);
+    let mut found = Vec::new();
+    let mut rest = &code[..];
     while !rest.is_empty() {
         if rest.starts_with("crate::") || rest.starts_with("super::") {
             read_paths(&mut rest, module.to_vec(), &mut found);

@@ -235,7 +235,8 @@ impl Generator {
     /// A random request, and whether it is a put.
     fn next_request(&self) -> (Vec<u8>, bool) {
         let mut rng = self.rng.borrow_mut();
-        let (old, new) = (rng.random_range(0..self.keys), rng.next_u64());
+        let old = rng.random_range(0..self.keys);
+        let new = rng.next_u64();
         let path = |number| format!("{BUCKET}/keys/{}", key(number));
         let redis = |words: &[&str]| (RedisClient::encoded(words), words[0] == "SET");
         let (method, path, condition, bytes) = match (self.mix, rng.random()) {
@@ -268,11 +269,13 @@ impl Generator {
     async fn show_progress(&self) {
         let began = Instant::now();
         loop {
-            let (shown, since) = (self.samples.borrow().len(), Instant::now());
+            let reported = self.samples.borrow().len();
+            let since = Instant::now();
             tokio::time::sleep(PROGRESS_EVERY).await;
-            let summary = Summary::of(&self.samples.borrow()[shown..]);
+            let summary = Summary::of(&self.samples.borrow()[reported..]);
             let rate = summary.served() / since.elapsed().as_secs_f64();
-            let (name, seconds) = (self.tenant.name, began.elapsed().as_secs());
+            let name = self.tenant.name;
+            let seconds = began.elapsed().as_secs();
             eprintln!("  {seconds:4} s, {name}: {rate:.0} served a second, {summary}");
         }
     }

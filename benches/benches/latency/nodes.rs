@@ -141,7 +141,8 @@ impl BenchCluster {
 
     /// Starts a new subject, and stages that it replaces the dead one.
     pub(crate) fn stage_replacement(&mut self) {
-        let (old, new) = (self.subject(), self.subject() + 1);
+        let old = self.subject();
+        let new = self.subject() + 1;
         std::fs::remove_dir_all(self.cluster.data_dir(old)).expect("the node had data");
         let _ = self.cluster.enroll_as(new, &[]);
         self.members[SUBJECT] = new;
@@ -236,7 +237,9 @@ impl BenchCluster {
 
     /// Stores the large set, for HTTP and for Redis clients.
     pub(crate) fn store_large_sets(&self) {
-        let members = Vec::from_iter((0..LARGE_SET_MEMBERS).map(|n| format!("member-{n:05}")));
+        let members: Vec<_> = (0..LARGE_SET_MEMBERS)
+            .map(|n| format!("member-{n:05}"))
+            .collect();
         runtime().block_on(async {
             let sets = self
                 .connect()
@@ -265,8 +268,11 @@ impl BenchCluster {
         let began = Instant::now();
         runtime().block_on(async {
             let client = self.connect().await;
-            let bucket = client.ensure_bucket(bucket).group_by("/").await;
-            let bucket = bucket.expect("the bucket can be created");
+            let bucket = client
+                .ensure_bucket(bucket)
+                .group_by("/")
+                .await
+                .expect("the bucket can be created");
             let mut in_flight = JoinSet::new();
             for group in 0..keys.div_ceil(GROUP) {
                 if in_flight.len() == BATCHES_IN_FLIGHT {

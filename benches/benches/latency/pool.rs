@@ -117,7 +117,8 @@ impl Pool {
 fn parse_http(response: &[u8]) -> Option<(u16, bool)> {
     let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
     let head = str::from_utf8(&response[..end]).expect("headers are text");
-    let (mut length, mut keep_alive) = (0, true);
+    let mut length = 0;
+    let mut keep_alive = true;
     for line in head.lines() {
         assert_ne!(line, "transfer-encoding: chunked");
         keep_alive &= line != "connection: close";

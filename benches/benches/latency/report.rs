@@ -108,7 +108,9 @@ fn line(row: &str, figure: &Measurement, mut values: Vec<f64>) -> String {
         Some(Threshold::AtLeast(min)) => format!("≥ {min} | {}", verdict(median >= min)),
         None => "|".to_owned(),
     };
-    let (name, median, runs) = (figure.name, rounded(median), runs.join(", "));
+    let name = figure.name;
+    let median = rounded(median);
+    let runs = runs.join(", ");
     format!("| {row} | {name} | {median} | {runs} | {aim} |\n")
 }
 

@@ -55,9 +55,12 @@ fn steady(
     time: Duration,
     first: impl Fn(&mut RunResult, Instant),
 ) -> RunResult {
-    let (began, servers, own) = (Instant::now(), nodes.cpu(), cpu());
+    let began = Instant::now();
+    let servers = nodes.cpu();
+    let own = cpu();
     sleep(time);
-    let (servers, own) = (nodes.cpu() - servers, cpu() - own);
+    let servers = nodes.cpu() - servers;
+    let own = cpu() - own;
     let mut run = RunResult::new(load.finish());
     first(&mut run, began);
     let all = run.samples().due_in(began..began + time);
@@ -136,13 +139,16 @@ pub(crate) fn slow_machine(nodes: &mut BenchCluster, _: f64) -> RunResult {
 
 fn overwrite_for(nodes: &mut BenchCluster, rate: f64, minutes: u32) -> RunResult {
     let load = start(nodes, OperationMix::Overwrites, LoadMode::Open(rate));
-    let (began, cpu_before, interval) = (Instant::now(), nodes.cpu(), seconds(60));
+    let began = Instant::now();
+    let cpu_before = nodes.cpu();
+    let interval = seconds(60);
     let mut level0_files = 0;
     for minute in 1..=minutes {
         sleep((began + interval * minute).saturating_duration_since(Instant::now()));
         level0_files = level0_files.max(nodes.most_level0_files());
     }
-    let (time, cpu) = (began..began + interval * minutes, nodes.cpu() - cpu_before);
+    let time = began..began + interval * minutes;
+    let cpu = nodes.cpu() - cpu_before;
     let mut run = RunResult::new(load.finish());
     let all = run.samples().due_in(time.clone());
     let mut p99: f64 = 0.0;
@@ -309,8 +315,11 @@ pub(crate) fn node_returns(nodes: &mut BenchCluster, calm_p99: f64) -> RunResult
         let name = format!("node-{}", nodes.subject());
         await_work(|| {
             let status = nodes.status().json();
-            let mut all = status["nodes"].as_array().expect("nodes").iter();
-            all.any(|node| node["name"] == name && node["maintenance"]["oldest"]["never"] == false)
+            status["nodes"]
+                .as_array()
+                .expect("nodes")
+                .iter()
+                .any(|node| node["name"] == name && node["maintenance"]["oldest"]["never"] == false)
         });
     })
 }
@@ -372,8 +381,8 @@ pub(crate) fn overload(nodes: &mut BenchCluster, peak: f64) -> RunResult {
     let after = run.samples().intervals(recovery, SECOND);
     let normal = after
         .windows(3)
-        .position(|three| three.iter().all(is_normal));
-    let normal = normal.map_or(f64::INFINITY, |seconds| seconds as f64);
+        .position(|three| three.iter().all(is_normal))
+        .map_or(f64::INFINITY, |seconds| seconds as f64);
     run.aim("normal again after, s", normal, AtMost(5.0));
     let served = 100.0 * modest.served() / (modest.served() + modest.failed());
     run.aim("second credential: served, %", served, AtLeast(99.0));
@@ -398,7 +407,8 @@ fn faulty(
     sleep(2 * MARGIN);
     let began = load.mark("fault") + DETECTION;
     let ended = began + seconds(30);
-    let (mut checks, mut named) = (0.0, 0.0);
+    let mut checks = 0.0;
+    let mut named = 0.0;
     while Instant::now() < ended {
         inject(nodes);
         sleep(3 * SECOND);

@@ -43,8 +43,9 @@ impl Samples {
 
     /// The summary of each whole interval in this time.
     pub(crate) fn intervals(&self, time: Range<Instant>, length: Duration) -> Vec<Summary> {
-        let starts = (0..).map(|number| time.start + length * number);
-        let starts = starts.take_while(|start| *start + length <= time.end);
+        let starts = (0..)
+            .map(|number| time.start + length * number)
+            .take_while(|start| *start + length <= time.end);
         starts
             .map(|start| self.due_in(start..start + length))
             .collect()

@@ -50,8 +50,10 @@ pub(crate) fn pick(number: u64, keys: u64) -> u64 {
 
 /// Connects a client, and runs `requests` with it.
 pub(crate) fn with_bucket<T>(nodes: &BenchCluster, requests: impl AsyncFnOnce(Bucket) -> T) -> T {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
     runtime.block_on(async {
         let config = ClientConfig::load(nodes.cluster.client_config()).expect("init wrote it");
         let client = Client::connect(config).await.expect("the nodes are ready");
@@ -93,7 +95,9 @@ impl Dataset {
         if numbers.is_empty() {
             return;
         }
-        let (began, servers, client) = (Instant::now(), cpu_of(nodes.pids()), cpu());
+        let began = Instant::now();
+        let servers = cpu_of(nodes.pids());
+        let client = cpu();
         with_bucket(nodes, async |bucket| {
             let mut shown = Instant::now();
             let mut in_flight = JoinSet::new();
@@ -170,7 +174,8 @@ impl Dataset {
         ChaCha8Rng::seed_from_u64(puts[0].0).fill_bytes(&mut values);
         let values = Bytes::from(values);
         for _ in 0..ATTEMPTS {
-            let (mut batch, mut values) = (bucket.batch(), values.clone());
+            let mut batch = bucket.batch();
+            let mut values = values.clone();
             for (number, context) in &puts {
                 let put = bucket.put(self.key(*number), values.split_to(self.value_bytes));
                 batch = batch.write(put.context(context.clone()));

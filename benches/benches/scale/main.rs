@@ -181,7 +181,8 @@ fn rate(keys: u64) {
 fn print_latency(what: &str, runs: &[Json]) -> f64 {
     let mut p99: Vec<f64> = runs.iter().map(|run| figure(run, P99)).collect();
     p99.sort_by(f64::total_cmp);
-    let (median, worst) = (p99[p99.len() / 2], p99[p99.len() - 1]);
+    let median = p99[p99.len() / 2];
+    let worst = p99[p99.len() - 1];
     let failed: f64 = runs.iter().map(|run| figure(run, "/total/failed")).sum();
     println!(
         "{what}: p99 in {} windows: median {median:.1} ms, worst {worst:.1} ms; {failed} failed",
@@ -204,14 +205,16 @@ fn drop_bucket(keys: u64) {
     let print_space = |when: &str| {
         thread::sleep(window());
         let status = nodes.cluster.cli(&["status", "-o", "json"]).json();
-        let (status, du) = (figure(&status, "/nodes/0/disk_bytes") / 1e6, du_mb());
+        let status = figure(&status, "/nodes/0/disk_bytes") / 1e6;
+        let du = du_mb();
         println!("{when}: du {du:.1} MB, status {status:.1} MB");
         du
     };
     let empty = print_space("empty");
     Dataset::new(KeyDistribution::Many, 100).load(&nodes, 0..keys);
     let goal = empty + (print_space("loaded") - empty) / 10.0;
-    let (began, cpu_before) = (Instant::now(), cpu_of(nodes.pids()));
+    let began = Instant::now();
+    let cpu_before = cpu_of(nodes.pids());
     nodes.run(&format!("bucket drop {BUCKET} --confirm {BUCKET}"));
     let seconds = nodes.wait("freeing space", began, || {
         let used = du_mb();

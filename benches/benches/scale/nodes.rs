@@ -91,7 +91,8 @@ impl BenchCluster {
     pub(crate) fn restart(&mut self, node: u16, interval: MaintenanceInterval) -> Instant {
         self.cluster.stop_node(node, wait_max());
         let began = self.start_node(node, interval);
-        let (address, seconds) = (self.cluster.address(node), wait_max().as_secs());
+        let address = self.cluster.address(node);
+        let seconds = wait_max().as_secs();
         self.run(&format!("ready --endpoint {address} --timeout {seconds}s"));
         began
     }

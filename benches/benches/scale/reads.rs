@@ -174,7 +174,8 @@ impl Store<'_> {
     fn on_connections(&self, work: impl Fn(&mut RedisClient) + Sync) {
         thread::scope(|scope| {
             for connection in 0..CONNECTIONS {
-                let (mut client, work) = (self.connect(connection), &work);
+                let mut client = self.connect(connection);
+                let work = &work;
                 scope.spawn(move || work(&mut client));
             }
         });
@@ -202,7 +203,8 @@ impl Store<'_> {
 
     /// Prints how many of these commands succeed in a second, and returns that.
     fn print_rate(&self, name: &str) -> f64 {
-        let (began, counts) = (Instant::now(), [0, 0].map(AtomicU64::new));
+        let began = Instant::now();
+        let counts = [0, 0].map(AtomicU64::new);
         self.on_connections(|client| {
             while began.elapsed() < window() {
                 counts[usize::from(self.call(client, name))].fetch_add(1, Ordering::Relaxed);
@@ -228,7 +230,9 @@ impl Store<'_> {
 
     /// The latencies of one client that repeats a request for one window.
     fn latencies(&self, mut request: impl FnMut(&mut RedisClient)) -> Vec<Duration> {
-        let (began, mut client, mut latencies) = (Instant::now(), self.connect(0), Vec::new());
+        let began = Instant::now();
+        let mut client = self.connect(0);
+        let mut latencies = Vec::new();
         while began.elapsed() < window() {
             thread::sleep(Duration::from_millis(1));
             let sent = Instant::now();
@@ -257,7 +261,9 @@ impl Store<'_> {
 
     /// Runs `measure` while other connections send `get` at a fixed rate.
     fn with_gets(&self, get: impl Fn(&mut RedisClient) + Sync, measure: impl FnOnce()) {
-        let (began, sent, is_done) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
+        let began = Instant::now();
+        let sent = AtomicU64::new(0);
+        let is_done = AtomicBool::new(false);
         let send_gets = |client: &mut RedisClient| {
             while !is_done.load(Ordering::Relaxed) {
                 let due = Duration::from_secs(sent.fetch_add(1, Ordering::Relaxed))

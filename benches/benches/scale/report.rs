@@ -71,7 +71,8 @@ impl Report {
     }
 
     pub(crate) fn add(&self, name: &str, unit: Unit, value: f64) {
-        let (keys, unit) = (self.keys, unit.name());
+        let keys = self.keys;
+        let unit = unit.name();
         println!("{name}: {} {unit}", rounded(value));
         let file = File::options().create(true).append(true).open(&self.path);
         let written = file.and_then(|mut file| writeln!(file, "{unit}\t{name}\t{keys}\t{value}"));

@@ -128,7 +128,8 @@ fn requests<R, F>(
     let next = next.clone();
     with_bucket(nodes, async |bucket| {
         let request = move |_| request(bucket.clone(), next.fetch_add(1, Ordering::Relaxed));
-        let (began, mut latencies) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut latencies = Vec::new();
         while began.elapsed() < window() {
             let sent = Instant::now();
             request(0).await;
@@ -141,7 +142,8 @@ fn requests<R, F>(
         }
         let costs = quorate_benches::measure(nodes.pids(), window(), request).await;
         report.add(name, Unit::CpuMicroseconds, costs.servers_us);
-        let (rate, client_us) = (costs.rate, costs.client_us);
+        let rate = costs.rate;
+        let client_us = costs.client_us;
         eprintln!("  {rate:.0} a second, with {client_us:.0} µs of CPU in the client");
     });
 }

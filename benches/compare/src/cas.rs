@@ -187,7 +187,9 @@ fn path(key: usize) -> String {
 }
 
 fn header(response: &hyper::http::response::Parts, name: &str) -> Result<String> {
-    let value = response.headers.get(name);
-    let value = value.ok_or_else(|| format!("Quorate's response has no header {name}"))?;
+    let value = response
+        .headers
+        .get(name)
+        .ok_or_else(|| format!("Quorate's response has no header {name}"))?;
     Ok(value.to_str()?.to_owned())
 }

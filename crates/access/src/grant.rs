@@ -10,28 +10,31 @@ use serde::{Deserialize, Serialize};
 use crate::permissions::{RequiredPermission, Scope};
 use crate::role::Role;
 
-/// The roles of a credential, and the buckets for which it has them.
+/// A credential's roles and the buckets to which they apply.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Grant {
-    /// The roles.
+    /// The granted roles.
     pub roles: BTreeSet<Role>,
-    /// Limits the roles `read`, `write` and `buckets` to these buckets. Empty: no limit.
+    /// Restricts the `read`, `write` and `buckets` roles to these buckets. Empty means all buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketPattern>,
 }
 
 impl Grant {
-    /// Whether it is limited to some buckets.
+    /// Whether the grant is restricted to certain buckets.
     pub(crate) fn is_limited(&self) -> bool {
         !self.buckets.is_empty() && self.buckets.iter().all(|pattern| pattern.0 != "*")
     }
 
-    /// Whether it is enough for a request.
-    pub(crate) fn allows(&self, need: RequiredPermission<'_>) -> bool {
-        let includes = |role: &Role| self.roles.iter().any(|own| own.includes(*role));
+    /// Whether the grant satisfies the required permission.
+    pub(crate) fn allows(&self, required: RequiredPermission<'_>) -> bool {
+        let has_role = required
+            .roles
+            .iter()
+            .any(|role| self.roles.iter().any(|own| own.includes(*role)));
         let is_unlimited = self.buckets.is_empty();
-        need.roles.iter().any(includes)
-            && match need.scope {
+        has_role
+            && match required.scope {
                 Scope::Cluster => true,
                 Scope::AllBuckets => is_unlimited,
                 Scope::Bucket(bucket) => {
@@ -41,13 +44,13 @@ impl Grant {
     }
 }
 
-/// The name of a bucket, or the beginning of names followed by `*`.
+/// A bucket name, or a name prefix followed by `*`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct BucketPattern(String);
 
 impl BucketPattern {
-    /// Whether the name of a bucket matches.
+    /// Whether the pattern matches the bucket name.
     #[must_use]
     pub fn matches(&self, bucket: &str) -> bool {
         matches_bucket_pattern(&self.0, bucket)
@@ -94,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_names_or_their_beginning() {
+    fn patterns_match_exact_names_or_prefixes() {
         let matches =
             |pattern: &str, bucket| pattern.parse::<BucketPattern>().unwrap().matches(bucket);
         assert!(matches("cart", "cart"));

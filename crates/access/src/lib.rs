@@ -1,4 +1,4 @@
-//! Role-based access control (RBAC, Ferraiolo and Kuhn, 1992) for the requests of clients.
+//! Role-based access control (RBAC, Ferraiolo and Kuhn, 1992) for client requests.
 //!
 //! A client has a *credential*: a bearer token for HTTP, or a client certificate for QUIC. A
 //! credential has [roles](Role), and may be limited to some buckets. All credentials of a cluster
@@ -37,17 +37,17 @@ pub use role::Role;
 pub use table::{AccessTable, AuthError, Credential, CredentialKind, TOKEN_PREFIX};
 pub use throttled_clients::ThrottledClients;
 
-/// The key of the cluster's own bucket ([`CLUSTER_BUCKET`](quorate_protocol::CLUSTER_BUCKET)) that
-/// has the access table.
+/// The key under which the access table is stored in the system bucket
+/// ([`CLUSTER_BUCKET`](quorate_protocol::CLUSTER_BUCKET)).
 pub const ACCESS_KEY: &str = "access";
 
 /// The name in the client certificate that `quorate init` creates.
 pub const OPERATOR: &str = "cli";
 
-/// Whether the client certificate with this name has all roles, without an entry in the access
-/// table. So an operator has access even if the table is lost.
+/// Whether the named client certificate has all roles without an access table entry, so that
+/// operators keep their access even if the table is lost.
 ///
-/// These are the certificate of [`OPERATOR`], and that of the holder of the CA's key (`authority`).
+/// This applies to the [`OPERATOR`] certificate and to that of the CA key holder (`authority`).
 #[must_use]
 pub fn has_all_roles(certificate: &str) -> bool {
     matches!(certificate, OPERATOR | quorate_protocol::CA_CLIENT_NAME)

@@ -8,7 +8,7 @@ use crate::role::Role;
 /// The permissions that a request requires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequiredPermission<'a> {
-    /// One of these roles is enough.
+    /// Any one of these roles is sufficient.
     pub(crate) roles: &'static [Role],
     pub(crate) scope: Scope<'a>,
 }
@@ -21,22 +21,30 @@ pub(crate) enum Scope<'a> {
     Cluster,
 }
 
+impl RequiredPermission<'_> {
+    fn cluster_wide(roles: &'static [Role]) -> Self {
+        RequiredPermission {
+            roles,
+            scope: Scope::Cluster,
+        }
+    }
+}
+
 /// The permissions that a request requires, all of which must be granted. Empty if unrestricted.
 pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<'_>> {
-    let of_cluster = |roles| RequiredPermission {
-        roles,
-        scope: Scope::Cluster,
-    };
     let roles: &[Role] = match request {
         // Clients need the layout to find the nodes.
         Request::Describe => return Vec::new(),
-        // Gateways read the credentials, to check the tokens of their clients. The table has only
-        // the hashes of tokens. A rejection names the first role, which commands like
-        // `access create` need.
+        // Gateways read the access table, which holds only token hashes, to authenticate their
+        // clients. `Operator` comes first because a rejection names the first role, and commands
+        // like `access create` need that one.
         Request::Get(get) if (&*get.bucket, &*get.key) == (CLUSTER_BUCKET, ACCESS_KEY) => {
-            return vec![of_cluster(&[Role::Operator, Role::Metrics])];
+            return vec![RequiredPermission::cluster_wide(&[
+                Role::Operator,
+                Role::Metrics,
+            ])];
         }
-        // A reservation delays the writes of others.
+        // A reservation delays other clients' writes.
         Request::Get(get) if get.options.reservation.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
@@ -55,17 +63,24 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
                 scope: Scope::AllBuckets,
             }];
         }
-        Request::Revocations => return vec![of_cluster(&[Role::Operator, Role::Metrics])],
-        Request::Revoke(_) => return vec![of_cluster(&[Role::Operator])],
-        Request::Status | Request::Layouts => return vec![of_cluster(&[Role::Metrics])],
+        Request::Revocations => {
+            return vec![RequiredPermission::cluster_wide(&[
+                Role::Operator,
+                Role::Metrics,
+            ])];
+        }
+        Request::Revoke(_) => return vec![RequiredPermission::cluster_wide(&[Role::Operator])],
+        Request::Status | Request::Layouts => {
+            return vec![RequiredPermission::cluster_wide(&[Role::Metrics])];
+        }
         Request::Repair(_) | Request::Apply(_) | Request::SetThrottle(_) => {
-            return vec![of_cluster(&[Role::Operator])];
+            return vec![RequiredPermission::cluster_wide(&[Role::Operator])];
         }
     };
-    let of_buckets = request.buckets().map(|bucket| {
+    let per_bucket = request.buckets().map(|bucket| {
         if bucket.starts_with(RESERVED_PREFIX) {
             // The cluster stores its own data in these buckets, such as the credentials.
-            of_cluster(&[Role::Operator])
+            RequiredPermission::cluster_wide(&[Role::Operator])
         } else {
             RequiredPermission {
                 roles,
@@ -73,7 +88,7 @@ pub(crate) fn required_permissions(request: &Request) -> Vec<RequiredPermission<
             }
         }
     });
-    let mut required: Vec<_> = of_buckets.collect();
+    let mut required: Vec<_> = per_bucket.collect();
     if matches!(request, Request::Write(write) if write.options.allow_oversized) {
         required.extend(request.buckets().map(|bucket| RequiredPermission {
             roles: &[Role::Buckets],

@@ -1,23 +1,25 @@
-//! Delegation: passes a credential on in the request header. A proxy hop can only add limits.
+//! Delegation: forwards a credential in the request header. A proxy hop can only add restrictions.
 
 use quorate_protocol::{BUCKET_BYTES_MAX, Header, Principal, RESERVED_PREFIX, Rejection, Request};
 
 use crate::role::Role;
 use crate::table::Credential;
 
-/// The bounds for the principal that a gateway asserts. Its name appears in logs and in the status.
+/// Size limits for a principal asserted by a gateway. Its name appears in logs and status output.
 const NAME_BYTES_MAX: usize = 255;
 const PATTERNS_MAX: usize = 4096;
 
 impl Credential {
-    /// Whether it can be a gateway that acts for tokens, because it may read the access table.
+    /// Whether the credential can act as a gateway on behalf of tokens, which requires read access
+    /// to the access table.
     #[must_use]
     pub fn may_delegate(&self) -> bool {
         self.has_role(Role::Metrics)
     }
 
-    /// Whether nodes apply no maximum rates to it: it is an operator, or a gateway that limits each
-    /// token itself. A credential for some buckets may belong to a tenant, and is never exempt.
+    /// Whether nodes exempt the credential from rate limits: it is an operator, or a gateway that
+    /// rate-limits each token itself. A bucket-scoped credential may belong to a tenant, and is
+    /// never exempt.
     #[must_use]
     pub fn is_exempt_from_rates(&self) -> bool {
         let is_gateway = self.may_delegate() && self.has_role(Role::Read);
@@ -30,8 +32,9 @@ impl Credential {
 
     /// Checks that the credential allows a request, and appends it to [`Header::principals`].
     ///
-    /// Unless it [may delegate](Credential::may_delegate), this discards the principals and
-    /// `is_admin` that the client has sent. A request for ordinary buckets is never a command.
+    /// Unless the credential [may delegate](Credential::may_delegate), this discards the principals
+    /// and `is_admin` flag sent by the client. The flag is also cleared if the request accesses
+    /// only ordinary buckets.
     ///
     /// # Errors
     /// As [`Credential::check`], and [`Rejection::Malformed`] for an invalid principal.
@@ -50,7 +53,8 @@ impl Credential {
                  {PATTERNS_MAX} bucket patterns"
             )));
         }
-        // Principals are for the quotas of buckets and notifications, which these do not use.
+        // Principals are only needed for bucket and notification quotas, which gets and lists do
+        // not use.
         if !matches!(request, Request::Get(_) | Request::List(_)) {
             header.principals.push(self.principal());
         }
@@ -74,7 +78,9 @@ fn is_valid(Principal { name, buckets, .. }: &Principal) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())
         && buckets.len() <= PATTERNS_MAX
-        && buckets.iter().all(|one| one.len() <= BUCKET_BYTES_MAX + 1)
+        && buckets
+            .iter()
+            .all(|pattern| pattern.len() <= BUCKET_BYTES_MAX + 1)
 }
 
 #[cfg(test)]
@@ -85,8 +91,8 @@ mod tests {
     use crate::grant::Grant;
     use crate::table::AccessTable;
 
-    /// The header after the credential `hop` has sent a request in the name of `claimed`.
-    fn authorized(role: Role, pattern: &str, claimed: &str) -> Result<Header, Rejection> {
+    /// Returns the header after the credential `hop` has sent a request on behalf of `claimed`.
+    fn authorize_as_proxy(role: Role, pattern: &str, claimed: &str) -> Result<Header, Rejection> {
         let grant = Grant {
             roles: [role].into(),
             buckets: vec![pattern.parse().unwrap()],
@@ -108,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_role_metrics_lifts_no_limits_of_a_tenant() {
+    fn metrics_role_does_not_exempt_a_tenant_from_limits() {
         for (pattern, is_exempt) in [("*", true), ("c*", false)] {
             let grant = Grant {
                 roles: [Role::Metrics, Role::Write].into(),
@@ -130,7 +136,7 @@ mod tests {
 
     #[test]
     fn the_claims_of_an_ordinary_client_are_discarded() {
-        let header = authorized(Role::Write, "*", "shop").unwrap();
+        let header = authorize_as_proxy(Role::Write, "*", "shop").unwrap();
         let own = Principal {
             name: "hop".to_owned(),
             ..Principal::default()
@@ -140,15 +146,15 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_adds_its_limits_and_pays_if_it_has_any() {
+    fn gateway_is_quota_owner_only_if_bucket_scoped() {
         for (pattern, payer) in [("*", "shop"), ("c*", "hop")] {
-            let header = authorized(Role::Metrics, pattern, "shop").unwrap();
+            let header = authorize_as_proxy(Role::Metrics, pattern, "shop").unwrap();
             assert_eq!(header.principals.len(), 2);
             assert_eq!(header.end_user("hop"), Some("shop"));
             assert_eq!(Principal::quota_owner(&header.principals), Some(payer));
         }
         for invalid in ["", "a\nb", &"x".repeat(NAME_BYTES_MAX + 1)] {
-            assert!(authorized(Role::Metrics, "*", invalid).is_err());
+            assert!(authorize_as_proxy(Role::Metrics, "*", invalid).is_err());
         }
     }
 }

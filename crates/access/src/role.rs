@@ -1,4 +1,4 @@
-//! Roles.
+//! The roles that a credential can be granted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,7 +32,7 @@ impl Role {
         Role::Operator,
     ];
 
-    /// The role's name, as users write it.
+    /// The role's user-facing name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -44,7 +44,7 @@ impl Role {
         }
     }
 
-    /// Whether this role allows everything that the other one does.
+    /// Whether this role allows everything that `other` allows.
     pub(crate) fn includes(self, other: Role) -> bool {
         self == other
             || matches!(

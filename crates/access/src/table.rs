@@ -16,24 +16,24 @@ use crate::has_all_roles;
 use crate::permissions::{RequiredPermission, Scope, required_permissions};
 use crate::role::Role;
 
-/// The prefix of bearer tokens. Programs that look for secrets in source code can recognise it.
+/// The prefix of bearer tokens, which lets secret scanners recognise them in source code.
 pub const TOKEN_PREFIX: &str = "quorate-access-1.";
 
 /// The maximum number of credentials. The table is one value, and every node reads it regularly.
 const CREDENTIALS_MAX: usize = 10_000;
 
-/// How a client shows that it has a credential.
+/// How a client authenticates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CredentialKind {
-    /// It sends a bearer token over HTTP.
+    /// A bearer token, sent over HTTP.
     Token,
-    /// It connects over QUIC with a client certificate.
+    /// A client certificate, presented over QUIC.
     Certificate,
 }
 
 impl CredentialKind {
-    /// Its name, as users see it.
+    /// The kind's user-facing name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -43,25 +43,25 @@ impl CredentialKind {
     }
 }
 
-/// One credential. It does not contain the secret.
+/// An access table entry. It does not contain the secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Credential {
     /// The name that the operator chose.
     pub name: String,
-    /// How clients show it.
+    /// Whether this is a token or a certificate.
     pub kind: CredentialKind,
     /// The granted permissions.
     #[serde(flatten)]
     pub grant: Grant,
-    /// When it was created, in seconds since the Unix epoch.
+    /// The creation time, in seconds since the Unix epoch.
     pub created_s: u64,
-    /// The last second in which it is valid. `None` if it does not expire.
+    /// The last second of validity. `None` if the credential does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_s: Option<u64>,
-    /// When it was revoked.
+    /// The revocation time, if the credential was revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_s: Option<u64>,
-    /// The generation of a certificate: see [`Revocations`]. 0 for a token.
+    /// The certificate generation (see [`Revocations`]). 0 for a token.
     #[serde(default)]
     pub generation: u64,
 }
@@ -72,10 +72,9 @@ impl Credential {
     /// # Errors
     /// [`AuthError`] if it was revoked or has expired.
     pub fn check_valid(&self, now_s: u64) -> Result<(), AuthError> {
-        let name = || self.name.clone();
         match (self.revoked_s, self.expires_s) {
-            (Some(at), _) => Err(AuthError::Revoked(name(), at)),
-            (None, Some(at)) if at < now_s => Err(AuthError::Expired(name(), at)),
+            (Some(at), _) => Err(AuthError::Revoked(self.name.clone(), at)),
+            (None, Some(at)) if at < now_s => Err(AuthError::Expired(self.name.clone(), at)),
             _ => Ok(()),
         }
     }
@@ -85,8 +84,9 @@ impl Credential {
     /// # Errors
     /// [`Rejection::PermissionDenied`], which names the missing role.
     pub fn check(&self, request: &Request) -> Result<(), Rejection> {
-        let mut needs = required_permissions(request).into_iter();
-        needs.try_for_each(|need| self.check_need(need))
+        required_permissions(request)
+            .into_iter()
+            .try_for_each(|required| self.check_permission(required))
     }
 
     /// Checks that the credential allows reading a node's metrics.
@@ -94,7 +94,7 @@ impl Credential {
     /// # Errors
     /// As [`Credential::check`].
     pub fn check_metrics(&self) -> Result<(), Rejection> {
-        self.check_need(RequiredPermission {
+        self.check_permission(RequiredPermission {
             roles: &[Role::Metrics],
             scope: Scope::Cluster,
         })
@@ -106,11 +106,11 @@ impl Credential {
         self.grant.roles.contains(&Role::Operator)
     }
 
-    fn check_need(&self, need: RequiredPermission<'_>) -> Result<(), Rejection> {
-        if self.grant.allows(need) {
+    fn check_permission(&self, required: RequiredPermission<'_>) -> Result<(), Rejection> {
+        if self.grant.allows(required) {
             return Ok(());
         }
-        let scope = match need.scope {
+        let scope = match required.scope {
             Scope::Bucket(bucket) => format!(" for bucket '{bucket}'"),
             Scope::AllBuckets => " for all buckets".to_owned(),
             Scope::Cluster => String::new(),
@@ -124,26 +124,26 @@ impl Credential {
              using `{command}`",
             self.kind.name(),
             self.name,
-            need.roles[0]
+            required.roles[0]
         )))
     }
 }
 
-/// Why a credential is not accepted.
+/// The reason why authentication failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuthError {
-    /// The node does not know the current credentials. The same request may succeed shortly.
+    /// The node has not loaded the current credentials yet. A retry may succeed shortly.
     NotLoaded,
-    /// The table does not contain it.
+    /// The credential is not in the access table.
     Unknown,
-    /// It was revoked, at this time. 0 if the time is unknown.
+    /// The named credential was revoked at the given time, which is 0 if unknown.
     Revoked(String, u64),
-    /// It has expired, at this time.
+    /// The named credential expired at the given time.
     Expired(String, u64),
 }
 
 impl AuthError {
-    /// Whether the credential may be valid by a newer table. A revocation is never taken back.
+    /// Whether a newer access table might accept the credential. Revocations are permanent.
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         matches!(self, AuthError::Unknown | AuthError::Expired(..))
@@ -172,10 +172,10 @@ impl fmt::Display for AuthError {
 /// [`AccessTable::merge`] combines them. A revocation in one of them is never lost.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessTable {
-    /// The key of a token is the hash of its text. The key of a certificate is the name in it.
+    /// Keyed by token hash or certificate name.
     credentials: BTreeMap<String, Arc<Credential>>,
-    /// Entries that this release cannot decode, such as those with a role of a later release. They
-    /// allow nothing here, but stay in the table.
+    /// Entries that this release cannot decode, such as those with a role from a later release.
+    /// They grant nothing, but are preserved.
     unknown: BTreeMap<String, Json>,
 }
 
@@ -189,7 +189,7 @@ impl AccessTable {
     /// Decodes a stored table.
     ///
     /// # Errors
-    /// A sentence, if the bytes are not a table.
+    /// An error message if the bytes are not a valid table.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let stored: AccessTableRecord = serde_json::from_slice(bytes)
             .map_err(|error| format!("invalid stored access table: {error}"))?;
@@ -203,11 +203,13 @@ impl AccessTable {
         Ok(table)
     }
 
-    /// Encodes the table, to store it.
+    /// Returns the storage encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let known = self.credentials.iter();
-        let known = known.map(|(key, credential)| (key.clone(), json!(**credential)));
+        let known = self
+            .credentials
+            .iter()
+            .map(|(key, credential)| (key.clone(), json!(**credential)));
         let credentials = known.chain(self.unknown.clone()).collect();
         serde_json::to_vec(&AccessTableRecord { credentials })
             .expect("strings and numbers always serialise")
@@ -253,7 +255,7 @@ impl AccessTable {
     /// Adds a bearer token, and returns its text. `random` must be fresh random bytes.
     ///
     /// # Errors
-    /// A sentence, if the name is taken or not valid, or if the table is full.
+    /// An error message if the name is taken or invalid, or if the table is full.
     pub fn add_token(
         &mut self,
         name: &str,
@@ -268,19 +270,20 @@ impl AccessTable {
         Ok(token)
     }
 
-    /// Adds a client certificate with this name. If there is one already, it gets these roles.
-    /// The entry does not expire, because an offline renewal could not extend it.
+    /// Adds a client certificate with this name, or replaces the grant of an existing one. The
+    /// entry does not expire, because an offline renewal could not extend it.
     ///
     /// # Errors
-    /// As [`AccessTable::add_token`]. The name of a revoked certificate needs
+    /// As [`AccessTable::add_token`]. To reuse the name of a revoked certificate, call
     /// [`AccessTable::enroll_certificate`].
     pub fn add_certificate(&mut self, name: &str, grant: Grant, now_s: u64) -> Result<(), String> {
         let kind = CredentialKind::Certificate;
         self.add(name.to_owned(), name, kind, grant, now_s, None)
     }
 
-    /// Like [`AccessTable::add_certificate`], for any generation. The entry of another generation
-    /// is replaced, so the caller must have revoked its certificates at the nodes.
+    /// Like [`AccessTable::add_certificate`], for a given generation. This replaces the entry of
+    /// any other generation, so the caller must already have revoked those certificates on the
+    /// nodes.
     ///
     /// # Errors
     /// As [`AccessTable::add_token`], or if this generation is revoked.
@@ -305,10 +308,12 @@ impl AccessTable {
     /// Checks the syntax of a credential's name.
     ///
     /// # Errors
-    /// A sentence, if the name is invalid.
+    /// An error message if the name is invalid.
     pub fn check_name(name: &str) -> Result<(), String> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        if name.is_empty() || name.len() > 40 || !name.chars().all(is_allowed) {
+        let has_valid_chars = name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+        if name.is_empty() || name.len() > 40 || !has_valid_chars {
             return Err(format!(
                 "invalid credential name '{name}': expected 1 to 40 letters, digits, '-', '_' \
                  or '.'"
@@ -333,12 +338,12 @@ impl AccessTable {
         if expires_s.is_some_and(|at| at > YEAR_9999_S) {
             return Err("expiry time out of range: must not be later than year 9999".to_owned());
         }
-        self.remove_old(created_s);
-        let is_taken = |old: &Arc<Credential>| {
+        self.purge_old_entries(created_s);
+        let is_name_taken = self.credentials.values().any(|old| {
             let is_replaced = old.kind == kind && kind == CredentialKind::Certificate;
             old.name == name && !is_replaced && old.check_valid(created_s).is_ok()
-        };
-        if self.credentials.values().any(is_taken) {
+        });
+        if is_name_taken {
             return Err(format!(
                 "credential '{name}' already exists; choose another name or revoke it with \
                  `quorate access revoke {name}`"
@@ -372,17 +377,17 @@ impl AccessTable {
         Ok(())
     }
 
-    /// Removes tokens and certificates that ended long ago. Nodes reject unknown credentials too,
-    /// so these entries are not needed any more. An entry stays for [`RETENTION_S`] after its end,
-    /// because another operator may be changing an older version of the table, in which a revoked
-    /// credential is still valid.
-    fn remove_old(&mut self, now_s: u64) {
+    /// Removes credentials that expired or were revoked long ago, which is safe because nodes also
+    /// reject unknown credentials. An entry is retained for [`RETENTION_S`] first, because another
+    /// operator may be editing an older version of the table in which a revoked credential is still
+    /// valid.
+    fn purge_old_entries(&mut self, now_s: u64) {
         self.credentials.retain(|_, old| {
             let ended = match old.kind {
                 CredentialKind::Token => old.revoked_s.or(old.expires_s),
-                // The entry of a revoked certificate stays for ever. There may be several
-                // certificates with this name, and an older one may expire last. If the name could
-                // be used again, the older one would be valid again.
+                // Entries of revoked certificates are kept forever. Several certificates may share
+                // this name, and an older one may expire last. Reusing the name would make that
+                // older certificate valid again.
                 CredentialKind::Certificate if old.revoked_s.is_some() => None,
                 CredentialKind::Certificate => old.expires_s,
             };
@@ -408,27 +413,31 @@ impl AccessTable {
         revoked
     }
 
-    /// The revocations of all credentials with this name.
+    /// Builds a revocation list that covers all credentials with this name.
     #[must_use]
     pub fn revocations_of(&self, name: &str) -> Revocations {
         let mut revoked = Revocations::default();
-        for (key, one) in self.credentials.iter().filter(|(_, one)| one.name == name) {
-            match one.kind {
+        for (key, credential) in self
+            .credentials
+            .iter()
+            .filter(|(_, credential)| credential.name == name)
+        {
+            match credential.kind {
                 CredentialKind::Token => revoked.revoke_token(key.clone()),
                 CredentialKind::Certificate => {
-                    revoked.revoke_client(key, one.generation.saturating_add(1));
+                    revoked.revoke_client(key, credential.generation.saturating_add(1));
                 }
             }
         }
         revoked
     }
 
-    /// Marks the credentials in the nodes' revocation list as revoked. The table lacks these marks
-    /// after it was overwritten or restored.
+    /// Marks the credentials in the nodes' revocation list as revoked. These marks are missing
+    /// after the table has been overwritten or restored.
     pub fn mark_revoked(&mut self, revoked: &Revocations, now_s: u64) {
-        for (key, one) in &mut self.credentials {
-            if revoked.tokens().contains(key) || one.generation < revoked.client(key) {
-                Arc::make_mut(one).revoked_s.get_or_insert(now_s);
+        for (key, credential) in &mut self.credentials {
+            if revoked.tokens().contains(key) || credential.generation < revoked.client(key) {
+                Arc::make_mut(credential).revoked_s.get_or_insert(now_s);
             }
         }
     }
@@ -451,7 +460,7 @@ impl AccessTable {
         Ok(found)
     }
 
-    /// The credential that a bearer token belongs to.
+    /// Looks up the credential for a bearer token.
     ///
     /// # Errors
     /// [`AuthError`] if there is none, or if it is not valid now.
@@ -478,13 +487,16 @@ impl AccessTable {
         kind: CredentialKind,
         now_s: u64,
     ) -> Result<&Arc<Credential>, AuthError> {
-        let found = self.credentials.get(key).filter(|found| found.kind == kind);
-        let found = found.ok_or(AuthError::Unknown)?;
+        let found = self
+            .credentials
+            .get(key)
+            .filter(|found| found.kind == kind)
+            .ok_or(AuthError::Unknown)?;
         found.check_valid(now_s).map(|()| found)
     }
 }
 
-/// How long a credential stays in the table after it has ended, in seconds.
+/// How long an expired or revoked credential is retained in the table, in seconds.
 const RETENTION_S: u64 = 30 * 86_400;
 
 /// The last second of the year 9999, which is the latest time that RFC 3339 can express.
@@ -522,9 +534,11 @@ mod tests {
 
     /// A write of one key in each bucket.
     fn write_to(buckets: &[&str]) -> Request {
-        let put = |bucket: &&str| KeyWrite::new(*bucket, "k", Action::put(Default::default()));
         Request::Write(Write {
-            keys: buckets.iter().map(put).collect(),
+            keys: buckets
+                .iter()
+                .map(|bucket| KeyWrite::new(*bucket, "k", Action::put(Default::default())))
+                .collect(),
             options: Options::default(),
         })
     }
@@ -532,8 +546,9 @@ mod tests {
     #[test]
     fn only_the_hash_of_a_token_is_stored() {
         let mut table = AccessTable::default();
-        let token = table.add_token("shop", grant(Role::Read), 5, None, [1; 32]);
-        let token = token.unwrap();
+        let token = table
+            .add_token("shop", grant(Role::Read), 5, None, [1; 32])
+            .unwrap();
         let stored = String::from_utf8(table.encode()).unwrap();
         let secret = token.strip_prefix(TOKEN_PREFIX).unwrap();
         assert!(!stored.contains(secret), "{stored}");
@@ -551,7 +566,8 @@ mod tests {
         let mut add = |name: &str, expires_s, random| {
             table.add_token(name, grant(Role::Read), 10, expires_s, [random; 32])
         };
-        let (a, b) = (add("a", Some(20), 1).unwrap(), add("b", None, 2).unwrap());
+        let a = add("a", Some(20), 1).unwrap();
+        let b = add("b", None, 2).unwrap();
         assert!(add("b", None, 3).unwrap_err().contains("already"));
         assert!(table.holder_of_token(&a, 20).is_ok());
         let expired = table.holder_of_token(&a, 21).unwrap_err();
@@ -611,7 +627,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_a_later_release_stay_and_allow_nothing() {
+    fn entries_from_a_later_release_are_preserved_but_grant_nothing() {
         let mut table = AccessTable::default();
         let token = table
             .add_token("a", grant(Role::Read), 1, None, [1; 32])
@@ -641,7 +657,8 @@ mod tests {
         let b = second
             .add_token("b", grant(Role::Read), 3, None, [2; 32])
             .unwrap();
-        let (mut left, mut right) = (first.clone(), second.clone());
+        let mut left = first.clone();
+        let mut right = second.clone();
         left.merge(second);
         right.merge(first);
         assert_eq!(left, right);

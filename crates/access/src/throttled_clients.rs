@@ -10,18 +10,20 @@ use quorate_protocol::ThrottledClient;
 
 /// How long a client is remembered, and the minimum time between its log lines.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// The entries per [`ClientClass`]. Further clients are ignored, which also bounds the log.
+/// The maximum number of entries per [`ClientClass`]. Additional clients are ignored, which also
+/// bounds the log volume.
 const ENTRIES_MAX: usize = 64;
 /// How often expired entries are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of throttled clients in a status.
+/// The maximum number of throttled clients in a status report.
 const REPORTED_MAX: usize = 16;
 
 /// The clients that have recently reached a limit. Clones share their entries.
 #[derive(Clone, Debug, Default)]
 pub struct ThrottledClients(Arc<Mutex<ThrottledClientTable>>);
 
-/// Whether the clients are addresses, and the limit. So anonymous clients hide no credentials.
+/// Whether the client is identified by IP address, and the name of the limit. Tracking classes
+/// separately keeps anonymous clients from displacing credentials.
 type ClientClass = (bool, &'static str);
 
 #[derive(Debug, Default)]
@@ -81,7 +83,8 @@ impl ThrottledClients {
         tracing::warn!(client, limit, count, "client limit reached");
     }
 
-    /// The clients of the last minute: credentials before addresses, the most frequent first.
+    /// Returns the clients throttled in the last minute: credentials before addresses, most
+    /// frequent first.
     #[must_use]
     pub fn recent(&self) -> Vec<ThrottledClient> {
         let table = self.table(Instant::now());
@@ -90,11 +93,13 @@ impl ThrottledClients {
             all.extend(entries.values().map(|entry| (*is_address, &entry.offender)));
         }
         all.sort_by_key(|&(is_address, offender)| (is_address, Reverse(offender.count)));
-        let first = all.into_iter().take(REPORTED_MAX);
-        first.map(|(_, offender)| offender.clone()).collect()
+        all.into_iter()
+            .take(REPORTED_MAX)
+            .map(|(_, offender)| offender.clone())
+            .collect()
     }
 
-    /// The entries that have not expired.
+    /// Locks the table, first removing expired entries if a sweep is due.
     fn table(&self, now: Instant) -> MutexGuard<'_, ThrottledClientTable> {
         let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if table.swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {

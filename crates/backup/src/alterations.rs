@@ -17,14 +17,18 @@ use crate::{
 
 const REGIONS: [&str; 2] = ["eu", "us"];
 
-/// Moves a keyspace to these regions, and waits for the end of the change.
+/// Moves a keyspace to `regions`, and waits for the layout change to complete.
 async fn alter(client: &Client, name: &str, regions: &[&str]) {
     let client = client.for_commands();
     let known = client.layouts().await.unwrap();
-    let named = known.keyspaces.into_iter().find(|set| set.name == name);
-    let set = named.expect("the set exists").keyspace;
+    let keyspace = known
+        .keyspaces
+        .into_iter()
+        .find(|keyspace| keyspace.name == name)
+        .expect("the set exists")
+        .keyspace;
     let to = Replication {
-        n: set.n,
+        n: keyspace.n,
         regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
         home: None,
     };
@@ -35,16 +39,17 @@ async fn alter(client: &Client, name: &str, regions: &[&str]) {
         accept_loss: false,
         override_buckets: false,
         feature_level: None,
-        alterations: vec![ReplicationChange { keyspace: set, to }],
+        alterations: vec![ReplicationChange { keyspace, to }],
     };
     let version = client.apply_layout(apply).await.unwrap();
-    let ended = async {
+    let completion = async {
         while client.layouts().await.unwrap().live.current.version() < version {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
-    ended.expect("the change ends");
+    tokio::time::timeout(Duration::from_secs(60), completion)
+        .await
+        .expect("the change ends");
 }
 
 struct Backup {
@@ -53,9 +58,10 @@ struct Backup {
 }
 
 impl Backup {
-    async fn of(client: &Client) -> Backup {
+    async fn create(client: &Client) -> Backup {
         let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
-        let (options, progress) = (CreateOptions::default(), Progress::default());
+        let options = CreateOptions::default();
+        let progress = Progress::default();
         let created = create(client, &repository, options, &progress).await;
         Backup {
             repository,
@@ -64,7 +70,7 @@ impl Backup {
     }
 
     /// Restores all buckets, and returns the remarks.
-    async fn remarks(&self, client: &Client) -> String {
+    async fn restore_remarks(&self, client: &Client) -> String {
         let options = RestoreOptions::default();
         let progress = Progress::default();
         let restored = restore(
@@ -82,12 +88,15 @@ impl Backup {
 
     /// Restores the only bucket, and returns its properties.
     async fn restore(&self, client: &Client) -> Result<BucketDescription, String> {
-        let (options, progress) = (RestoreOptions::default(), Progress::default());
-        let (repository, manifest) = (&self.repository, &self.manifest);
-        let restored = restore(client, repository, manifest, &options, &progress).await;
-        let mut restored = restored.unwrap();
-        if let Some(why) = restored.left_out.remove("b") {
-            return Err(why);
+        let options = RestoreOptions::default();
+        let progress = Progress::default();
+        let repository = &self.repository;
+        let manifest = &self.manifest;
+        let mut restored = restore(client, repository, manifest, &options, &progress)
+            .await
+            .unwrap();
+        if let Some(reason) = restored.left_out.remove("b") {
+            return Err(reason);
         }
         assert_eq!(restored.keys, 1);
         Ok(client.bucket("b").manage(BucketAction::Show).await.unwrap())
@@ -95,28 +104,32 @@ impl Backup {
 }
 
 #[tokio::test]
-async fn a_bucket_that_was_never_created_stays_in_the_regions_of_its_set() {
-    let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
-    let (old, new) = (old.client(), new.client());
+async fn implicit_bucket_is_restored_into_its_keyspace_regions() {
+    let old = Cluster::in_regions(&REGIONS);
+    let new = Cluster::in_regions(&REGIONS);
+    let old = old.client();
+    let new = new.client();
     old.bucket("b").put("k", "v").await.unwrap();
     alter(&old, "default", &["eu"]).await;
-    let restored = Backup::of(&old).await.restore(&new).await.unwrap();
+    let restored = Backup::create(&old).await.restore(&new).await.unwrap();
     assert_eq!(restored.regions.unwrap(), ["eu"]);
 }
 
 #[tokio::test]
-async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
-    let (old, new) = (Cluster::in_regions(&REGIONS), Cluster::in_regions(&REGIONS));
-    let (old, new) = (old.client(), new.client());
+async fn bucket_rejoins_its_keyspace_unless_the_keyspace_gained_a_region() {
+    let old = Cluster::in_regions(&REGIONS);
+    let new = Cluster::in_regions(&REGIONS);
+    let old = old.client();
+    let new = new.client();
     let bucket = old.ensure_bucket("b").keyspace("shop").await.unwrap();
     bucket.put("k", "v").await.unwrap();
-    let everywhere = Backup::of(&old).await;
+    let everywhere = Backup::create(&old).await;
     alter(&old, "shop", &["eu"]).await;
-    let in_eu = Backup::of(&old).await;
+    let in_eu = Backup::create(&old).await;
 
     let other = new.ensure_bucket("other").keyspace("shop");
     other.await.unwrap();
-    // The regions of the backup count, even if they are the defaults of the cluster.
+    // The backed-up regions are enforced even if they equal the cluster's defaults.
     alter(&new, "default", &["eu"]).await;
     let error = in_eu.restore(&new).await.unwrap_err();
     assert!(error.contains("--keyspace KEYSPACE"), "{error}");
@@ -132,16 +145,17 @@ async fn a_bucket_joins_its_set_unless_that_has_gained_a_region() {
 
 #[tokio::test]
 async fn a_restore_reports_a_different_home_region_once_per_keyspace() {
-    let old = Cluster::in_regions(&["us", "eu"]);
-    let old = old.client();
+    let old_cluster = Cluster::in_regions(&["us", "eu"]);
+    let old = old_cluster.client();
     for name in ["a", "b"] {
         old.ensure_bucket(name).keyspace("shop").await.unwrap();
     }
     let Backup {
         repository,
         manifest,
-    } = Backup::of(&old).await;
-    let (options, progress) = (RestoreOptions::default(), Progress::default());
+    } = Backup::create(&old).await;
+    let options = RestoreOptions::default();
+    let progress = Progress::default();
     for (regions, expected) in [(["eu", "us"], 1), (["us", "eu"], 0), (["eu", "asia"], 0)] {
         let new = Cluster::in_regions(&regions);
         let restored = restore(&new.client(), &repository, &manifest, &options, &progress).await;
@@ -152,9 +166,9 @@ async fn a_restore_reports_a_different_home_region_once_per_keyspace() {
     }
 }
 
-/// The properties of a bucket in the keyspace `shop`.
-fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
-    let all = [("keyspace", "shop")].iter().chain(more);
+/// Returns the properties of a bucket in the keyspace `shop`, followed by `extra`.
+fn shop_properties(extra: &[(&str, &str)]) -> Vec<(String, String)> {
+    let all = [("keyspace", "shop")].iter().chain(extra);
     all.map(|&(name, text)| (name.into(), text.into()))
         .collect()
 }
@@ -163,20 +177,20 @@ fn in_shop(more: &[(&str, &str)]) -> Vec<(String, String)> {
 async fn an_impossible_quorum_does_not_change_n() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let first = in_shop(&[("n", "2"), ("w", "3"), ("pw", "2"), ("dw", "2")]);
+    let first = shop_properties(&[("n", "2"), ("w", "3"), ("pw", "2"), ("dw", "2")]);
     let remark = create_bucket(&client, "a", &first).await.unwrap().unwrap();
     assert!(remark.contains("w=all instead of 3"), "{remark}");
     let created = client.bucket("a").manage(BucketAction::Show).await.unwrap();
     assert_eq!([created.w, created.pw, created.dw], ["all", "2", "2"]);
 
-    let second = in_shop(&[("n", "1")]);
+    let second = shop_properties(&[("n", "1")]);
     let remark = create_bucket(&client, "b", &second).await.unwrap().unwrap();
     assert!(remark.contains("n=2 instead of 1"), "{remark}");
 }
 
 #[test]
-fn the_remedy_for_missing_regions_keeps_the_keyspace() {
-    let remedy = missing_regions_hint("b", &in_shop(&[("regions", "eu")]));
+fn missing_regions_hint_keeps_the_keyspace() {
+    let remedy = missing_regions_hint("b", &shop_properties(&[("regions", "eu")]));
     assert!(remedy.contains("--keyspace 'shop'"), "{remedy}");
 }
 
@@ -184,21 +198,21 @@ fn the_remedy_for_missing_regions_keeps_the_keyspace() {
 async fn a_restore_names_each_property_that_differs() {
     let old = Cluster::start(1);
     let client = old.client();
-    create_bucket(&client, "explicit", &in_shop(&[("ttl", "1h")]))
+    create_bucket(&client, "explicit", &shop_properties(&[("ttl", "1h")]))
         .await
         .unwrap();
     client.bucket("implicit").put("k", "v").await.unwrap();
-    let backup = Backup::of(&client).await;
+    let backup = Backup::create(&client).await;
 
     let new = Cluster::start(1);
     let client = new.client();
     for name in ["explicit", "implicit"] {
-        create_bucket(&client, name, &in_shop(&[("sloppy", "false")]))
+        create_bucket(&client, name, &shop_properties(&[("sloppy", "false")]))
             .await
             .unwrap();
     }
     assert_eq!(
-        backup.remarks(&client).await,
+        backup.restore_remarks(&client).await,
         "bucket 'explicit' has different properties in this cluster: ttl=none instead of 1h, \
          sloppy=false instead of true\n\
          bucket 'implicit' has different properties in this cluster: keyspace=shop instead of \
@@ -226,14 +240,14 @@ async fn a_restore_warns_if_quorums_stop_overlapping() {
         (two, [("r", "1"), ("regions", "eu")], two_regions, None),
     ] {
         let old = Cluster::in_regions(before);
-        create_bucket(&old.client(), "b", &in_shop(&properties))
+        create_bucket(&old.client(), "b", &shop_properties(&properties))
             .await
             .unwrap();
-        let backup = Backup::of(&old.client()).await;
+        let backup = Backup::create(&old.client()).await;
         let new = Cluster::in_regions(after);
-        // The second restore finds the bucket, as after an interruption.
+        // The second restore finds an existing bucket, as it would after an interruption.
         for _ in 0..2 {
-            let remarks = backup.remarks(&new.client()).await;
+            let remarks = backup.restore_remarks(&new.client()).await;
             match expected {
                 Some(text) => assert!(remarks.contains(text), "{properties:?}: {remarks}"),
                 None => assert!(!remarks.contains("overlap"), "{properties:?}: {remarks}"),

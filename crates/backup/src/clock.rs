@@ -1,23 +1,23 @@
-//! The clocks that date backups.
+//! The time source for backup timestamps and scheduling.
 
 use std::fmt;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The two clocks of a machine. Tests replace them.
+/// A wall clock and a monotonic clock. Tests substitute their own implementation.
 pub trait Clock: fmt::Debug + Send + Sync {
-    /// The time of day, in milliseconds since the Unix epoch. It may be wrong, and it may jump.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. It may be wrong or jump.
     fn now_ms(&self) -> u64;
 
-    /// The time since some moment. It never jumps.
+    /// Returns the monotonic time since an arbitrary origin.
     fn elapsed(&self) -> Duration;
 }
 
-/// The clocks of this machine.
+/// The operating system's clocks.
 #[derive(Debug)]
 pub(crate) struct SystemClock;
 
-/// The moment from which this process counts.
+/// The origin of the monotonic clock.
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl Clock for SystemClock {

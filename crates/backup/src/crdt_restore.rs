@@ -1,14 +1,14 @@
-//! Merges the counters, sets and maps of a backup into those that clients change meanwhile.
+//! Merges backed-up counters, sets and maps into keys that clients may be updating concurrently.
 //!
-//! The result is as if the backup had been there first: counters add up, sets and maps get the
-//! missing parts, and whatever a client has assigned stays.
+//! The result is as if the restore had preceded the client updates: counters are summed, sets and
+//! maps gain their missing items, and values assigned by clients are preserved.
 //!
-//! *Invariant:* a counter gets the total of a backup at most once. All restores of one backup into
-//! one bucket use the same operation ids, which a counter remembers for a day. So a restore merges
-//! only within 23 hours of a moment at which the bucket was empty. A *marker* in the cluster's own
-//! bucket holds this moment until the restore is complete. Without the marker, a continued restore
-//! cannot know whether a value contains the backup, and leaves it alone. It rejects the key if the
-//! value differs from the backup and may lack a part of it.
+//! *Invariant:* a backed-up total is added to a counter at most once. All restores of one backup
+//! into one bucket use the same operation ids, which a counter remembers for a day. A restore
+//! therefore merges only within 23 hours of a time at which the bucket was empty. A *marker* in the
+//! system bucket records this time until the restore completes. Without the marker, a resumed
+//! restore cannot tell whether a value already includes the backup, so it leaves the value
+//! unchanged. It rejects the key if the value differs from the backup and may lack part of it.
 
 use std::time::Duration;
 
@@ -20,26 +20,28 @@ use crate::key_restore::{KeyProgress, majority_read};
 use crate::manifest::Manifest;
 use crate::parts::split_crdt;
 use crate::restore::Outcome;
-use crate::write::{StoredCrdt, lifetime};
+use crate::write::{StoredCrdt, expiry_spec};
 
-/// How long a restore merges. It leaves an hour of the counters' day for the skew of clocks.
+/// How long a restore may merge. Counters remember operation ids for 24 hours, which leaves one
+/// hour for clock skew.
 const MARKER_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
 
-/// The restore of one bucket of counters, sets or maps.
+/// Restores one bucket of counters, sets or maps.
 #[derive(Clone, Debug)]
 pub(crate) struct CrdtRestorer {
-    /// The key of its marker in the cluster's own bucket.
+    /// The marker's key in the system bucket.
     marker: String,
-    /// The prefix of its operation ids. Each part of a value has its own id.
+    /// The prefix of the operation ids. Each part of a value has its own id.
     op_id: String,
     /// Whether an earlier run may have restored some keys.
     continues: bool,
-    /// Until when it merges into keys that have a value, in milliseconds since the Unix epoch.
+    /// The deadline for merging into existing values, in milliseconds since the Unix epoch.
     pub(crate) merges_until_ms: u64,
 }
 
 impl CrdtRestorer {
-    /// Begins or continues the restore of a bucket. `None` if the bucket has another kind.
+    /// Starts or resumes the restore of a bucket. Returns `None` unless the bucket holds counters,
+    /// sets or maps.
     pub(crate) async fn begin(
         client: &Client,
         manifest: &Manifest,
@@ -52,19 +54,20 @@ impl CrdtRestorer {
         if !kinds.iter().any(|kind| kind.name() == bucket.kind) {
             return Ok(None);
         }
-        let own = client.for_commands().bucket(CLUSTER_BUCKET);
+        let system_bucket = client.for_commands().bucket(CLUSTER_BUCKET);
         let backup = format!("{}-{}", manifest.number, manifest.started_ms);
         let op_id = format!("restore/{backup}/{}", bucket.generation);
         let lifetime_ms = MARKER_LIFETIME.as_millis() as u64;
         let mut restore = CrdtRestorer {
-            // The name must change with the format of the parts' operation ids.
+            // The marker key must change whenever the format of the operation ids does.
             marker: format!("{op_id}/parts/{name}"),
             op_id,
             continues,
             merges_until_ms: 0,
         };
         if continues {
-            let found = if_allowed(own.get(&restore.marker).await)?.flatten();
+            let found =
+                ignore_permission_denied(system_bucket.get(&restore.marker).await)?.flatten();
             let siblings = found.into_iter().flat_map(|found| found.siblings);
             let times = siblings.filter_map(|s| str::from_utf8(&s.value.data).ok()?.parse().ok());
             if let Some(began_ms) = times.max() {
@@ -76,16 +79,16 @@ impl CrdtRestorer {
                 return Ok(Some(restore));
             }
         }
-        let put = own.put(&restore.marker, now_ms.to_string());
-        if_allowed(put.ttl(MARKER_LIFETIME).await)?;
+        let put = system_bucket.put(&restore.marker, now_ms.to_string());
+        ignore_permission_denied(put.ttl(MARKER_LIFETIME).await)?;
         restore.merges_until_ms = now_ms + lifetime_ms;
         Ok(Some(restore))
     }
 
     /// Deletes the marker, so that a later restore with `--continue` changes no value.
     pub(crate) async fn end(&self, client: &Client) -> Result<(), Error> {
-        let own = client.for_commands().bucket(CLUSTER_BUCKET);
-        if_allowed(own.delete(&self.marker).await).map(drop)
+        let system_bucket = client.for_commands().bucket(CLUSTER_BUCKET);
+        ignore_permission_denied(system_bucket.delete(&self.marker).await).map(drop)
     }
 
     /// Merges a value into its key, part by part. After an error, the caller may retry with the
@@ -102,8 +105,8 @@ impl CrdtRestorer {
         let parts = split_crdt(&stored.value);
         for (index, part) in parts.iter().enumerate().skip(progress.next_part) {
             progress.next_part = index;
-            let shown = bucket.get_crdt(key).options(majority_read()).await?;
-            let present = shown.as_ref().map(CrdtValue::typed);
+            let current = bucket.get_crdt(key).options(majority_read()).await?;
+            let present = current.as_ref().map(CrdtValue::typed);
             let operation = match missing_part(part, present).map(|v| v.change_from(None)) {
                 Some(Ok(Some(operation))) => operation,
                 Some(Err(overflow)) => return Ok(Outcome::Rejected(overflow.to_string())),
@@ -121,16 +124,17 @@ impl CrdtRestorer {
                 .change(key, &operation)
                 .options(options)
                 .w(Quorum::Majority);
-            // A value that a client has created keeps its expiry time.
+            // A value created by a client keeps its expiry time.
             if present.is_none() {
-                change = change.ttl(lifetime(stored.expires_ms));
+                change = change.ttl(expiry_spec(stored.expires_ms));
             }
             if operation.counts() {
                 change = change.op_id(format!("{}/{index}", self.op_id)).as_retry();
             }
             change = if operation.assigns() || present.is_none() {
-                // Registers and expiry times overwrite.
-                change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()))
+                // The write is conditional, because it would overwrite registers and the expiry
+                // time.
+                change.if_unchanged(current.as_ref().map(|current| current.context.clone()))
             } else {
                 // The condition makes a stale coordinator read the expiry time for the new items.
                 change.if_present()
@@ -146,15 +150,17 @@ impl CrdtRestorer {
     }
 }
 
-/// `None` if the client may not use the cluster's own bucket. It can restore without a marker.
-fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+/// Maps a permission error to `None`: a client without access to the system bucket can still
+/// restore, without a marker.
+fn ignore_permission_denied<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.rejection() == Some(RejectionKind::PermissionDenied) => Ok(None),
         other => other.map(Some),
     }
 }
 
-/// All counters of a value, and its other parts that `present` lacks.
+/// Returns what must be merged into `present`: all counters of `value`, and any other items that
+/// `present` lacks.
 fn missing_part(value: &Value, present: Option<&Value>) -> Option<Value> {
     match (value, present) {
         (Value::Counter(_), _) | (_, None) => Some(value.clone()),

@@ -1,4 +1,4 @@
-//! Makes a backup.
+//! Creates full and incremental backups.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,24 +24,24 @@ use crate::retries::ATTEMPTS_MAX;
 use crate::series::series_id;
 use crate::settings::{machines_per_region, properties_of};
 
-/// The number of partitions that are read at the same time, so that more nodes take part.
+/// The number of partitions read concurrently, to spread the load over more nodes.
 const PARTITIONS_IN_FLIGHT: usize = 4;
 
-/// A backup shows at least this often that it is under way, so that no other node begins one.
-const SHOWS_PROGRESS_EVERY: Duration = Duration::from_secs(60);
+/// A running backup saves its manifest at least this often, so that no other node starts one.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An interrupted backup is continued for this long. After that, a new one begins, because the
-/// first part of the old one would be out of date.
-const CONTINUES_FOR: Duration = Duration::from_secs(24 * 3600);
+/// How long an interrupted backup can be resumed. After that, the data it has already uploaded is
+/// too stale, and a new backup starts.
+const RESUME_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the first listing of a bucket is tried after another bucket has failed. That bucket
-/// has already waited for restarting nodes, and an outage may affect thousands of buckets.
+/// Attempts for a bucket's first listing once another bucket has failed. The failed bucket has
+/// already waited for restarting nodes, and an outage may affect thousands of buckets.
 const ATTEMPTS_AFTER_FAILURE: u32 = 3;
 
-/// The settings of a backup.
+/// Options for [`create`].
 #[derive(Clone, Copy, Debug)]
 pub struct CreateOptions {
-    /// How many bytes of values to read in a second. `None` for no limit.
+    /// The read rate limit, in value bytes per second. `None` for no limit.
     pub bytes_per_second: Option<u64>,
     /// Whether to upload everything, and share no files with earlier backups.
     pub full: bool,
@@ -60,37 +60,38 @@ impl Default for CreateOptions {
 }
 
 impl CreateOptions {
-    /// The default limit for backups beside clients, in bytes per second.
+    /// The default rate limit for backups of a cluster that is serving clients, in bytes per
+    /// second.
     pub const DEFAULT_BYTES_PER_SECOND: u64 = 8 << 20;
 }
 
-/// A backup that was just made.
+/// The result of [`create`].
 #[derive(Debug)]
 pub struct CreateSummary {
-    /// The backup.
+    /// The new backup's manifest.
     pub manifest: Manifest,
-    /// Whether an interrupted backup was continued.
+    /// Whether an interrupted backup was resumed.
     pub is_continued: bool,
-    /// Whether there was no earlier backup of this cluster. Then either this is the first one, or
-    /// the place is not the usual one, such as the mount point of a file system that is missing.
+    /// Whether the location had no earlier backup of this cluster. Unless this really is the first
+    /// backup, the location is wrong: for example, the mount point of an unmounted file system.
     pub is_first: bool,
     /// The error of each bucket in [`Manifest::missing`].
     pub failures: BTreeMap<String, Error>,
 }
 
-/// Makes a backup of all buckets. It contains every write that was acknowledged before it began, if
-/// a strict read with a quorum in each region finds the write.
+/// Backs up all buckets. The backup contains every write that was acknowledged before it started,
+/// provided that a strict quorum read in each region finds the write.
 ///
-/// If the destination has an earlier backup, only keys that were changed since are uploaded. If the
-/// last backup was interrupted, this one continues it. Dropping the future interrupts it.
+/// If the repository has an earlier backup, only the keys changed since then are uploaded. If the
+/// previous backup was interrupted, it is resumed. Dropping the future interrupts the backup.
 ///
 /// A bucket that cannot be read is left out, and the backup is then
 /// [partial](Manifest::is_partial).
 ///
 /// # Errors
-/// If no bucket can be read, if the storage fails or does not keep what it has accepted, or if
-/// another backup that was made at the same time was complete first. Also if the cluster was
-/// emptied after the previous backup, in which case nothing is written.
+/// If no bucket can be read, if the storage fails or loses an uploaded file, or if a concurrent
+/// backup completes first. Also fails, without writing anything, if the cluster was emptied after
+/// the previous backup.
 pub async fn create(
     client: &Client,
     repository: &Repository,
@@ -98,28 +99,30 @@ pub async fn create(
     progress: &Progress,
 ) -> Result<CreateSummary, Error> {
     let layout = client.layout();
-    let (cluster, partitions) = (layout.cluster().to_string(), layout.partitions());
+    let cluster = layout.cluster().to_string();
+    let partitions = layout.partitions();
     let last = Manifest::latest(repository, &cluster).await?;
-    progress.expect(last.as_ref().map_or(0, Manifest::keys));
+    progress.set_keys_expected(last.as_ref().map_or(0, Manifest::keys));
     let buckets = all_buckets(client).await?;
     let series = series_id(client, last.as_ref(), options.attempts).await?;
     let now = repository.now_ms();
     let is_first = last.is_none();
     let number = last.as_ref().map_or(0, |last| last.number) + 1;
-    let unfinished = Manifest::unfinished(repository, &cluster, number).await?;
-    let unfinished = unfinished.filter(|unfinished| {
-        let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
-        // The missing buckets may be reachable now, so begin again.
-        let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
-        let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
-        age < CONTINUES_FOR && !options.full && is_whole && is_same_source
-    });
+    let unfinished = Manifest::unfinished(repository, &cluster, number)
+        .await?
+        .filter(|unfinished| {
+            let age = Duration::from_millis(now.abs_diff(unfinished.saved_ms));
+            // Start over if buckets were skipped, because they may be reachable now.
+            let is_whole = unfinished.missing.is_empty() && has_same_buckets(unfinished, &buckets);
+            let is_same_source = unfinished.series == series && unfinished.partitions == partitions;
+            age < RESUME_AGE_MAX && !options.full && is_whole && is_same_source
+        });
     let unfinished = match unfinished {
-        Some(manifest) if is_stored(repository, &manifest, None).await? => Some(manifest),
+        Some(manifest) if has_all_files(repository, &manifest, None).await? => Some(manifest),
         _ => None,
     };
     let is_continued = unfinished.is_some();
-    let begin = |runs| {
+    let new_manifest = |runs| {
         let mut manifest = Manifest::new(cluster.clone(), number, partitions, now, runs);
         manifest.series.clone_from(&series);
         manifest.machines = machines_per_region(&layout);
@@ -127,7 +130,7 @@ pub async fn create(
     };
     let manifest = unfinished.unwrap_or_else(|| {
         let last = last.filter(|last| last.partitions == partitions && !options.full);
-        begin(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))
+        new_manifest(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))
     });
     let write = async |manifest| {
         let source = ClusterReader {
@@ -140,8 +143,8 @@ pub async fn create(
         write_backup(source, repository, progress, &buckets, manifest).await
     };
     let written = match write(manifest).await {
-        // A file of the previous backup is damaged. So this backup uploads everything.
-        Err(Error::Damaged { .. }) => write(begin(Vec::new())).await,
+        // A file of the previous backup is damaged, so fall back to a full backup.
+        Err(Error::Damaged { .. }) => write(new_manifest(Vec::new())).await,
         written => written,
     };
     written.map(|(manifest, failures)| CreateSummary {
@@ -152,29 +155,37 @@ pub async fn create(
     })
 }
 
-/// All buckets in use, by name, and the cluster's own one, which has the credentials.
+/// Returns all buckets in use, sorted by name, including the system bucket with the credentials.
 async fn all_buckets(client: &Client) -> Result<Vec<BucketDescription>, Error> {
     let buckets = client.buckets().await;
-    let buckets = buckets.map_err(Error::cluster("failed to list buckets"))?;
-    let buckets = buckets.into_iter().map(BucketDescription::from);
-    let mut buckets: Vec<BucketDescription> = buckets.collect();
-    let own = client.for_commands().bucket(CLUSTER_BUCKET);
-    let own = own.manage(BucketAction::Show).await;
-    buckets.push(own.map_err(Error::cluster("failed to read the system bucket"))?);
+    let mut buckets: Vec<BucketDescription> = buckets
+        .map_err(Error::cluster("failed to list buckets"))?
+        .into_iter()
+        .map(BucketDescription::from)
+        .collect();
+    let system_bucket = client
+        .for_commands()
+        .bucket(CLUSTER_BUCKET)
+        .manage(BucketAction::Show)
+        .await
+        .map_err(Error::cluster("failed to read the system bucket"))?;
+    buckets.push(system_bucket);
     buckets.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(buckets)
 }
 
-/// Whether the buckets of an unfinished backup still exist. If one was dropped and created again,
-/// the backup would have keys of both.
+/// Whether the buckets of an unfinished backup still exist. If one was dropped and recreated,
+/// resuming would mix the keys of both generations.
 fn has_same_buckets(unfinished: &Manifest, buckets: &[BucketDescription]) -> bool {
     unfinished.buckets.iter().all(|known| {
-        let mut buckets = buckets.iter();
-        buckets.any(|now| now.name == known.name && now.generation == known.generation)
+        buckets
+            .iter()
+            .any(|current| current.name == known.name && current.generation == known.generation)
     })
 }
 
-/// Reads the cluster, and finishes this backup. Also returns the errors of the missing buckets.
+/// Reads the cluster and completes the backup. Returns its manifest, and the error for each skipped
+/// bucket.
 async fn write_backup(
     source: ClusterReader,
     repository: &Repository,
@@ -183,7 +194,7 @@ async fn write_backup(
     mut manifest: Manifest,
 ) -> Result<(Manifest, BTreeMap<String, Error>), Error> {
     manifest.save(repository, UNFINISHED).await?;
-    // `prune` leaves the folders of an unfinished backup alone, and finds them by its name.
+    // `prune` recognizes the folders of an unfinished backup by this prefix, and preserves them.
     let folder = manifest.path(repository, DATA);
     let folder = format!("{folder}-{:08x}", rand::random::<u32>());
     let (previous, _) = manifest.runs.split_at(manifest.runs.len() - 1);
@@ -206,10 +217,11 @@ async fn write_backup(
     manifest.lacks_region = run.source.lacks_region.load(Ordering::Relaxed);
     manifest.finished_ms = repository.now_ms().max(manifest.started_ms);
     manifest.reached = None;
-    if !is_stored(repository, &manifest, Some(&folder)).await? {
+    if !has_all_files(repository, &manifest, Some(&folder)).await? {
         return Err(damaged(&manifest.path(repository, UNFINISHED)));
     }
-    // `prune` takes the files of this backup for those of an interrupted one.
+    // If another backup completed first, `prune` treats this one as interrupted and may delete its
+    // files.
     let latest = Manifest::latest(repository, &manifest.cluster).await?;
     if latest.is_some_and(|latest| latest.number >= manifest.number) {
         return Err(Error::Rejected(
@@ -230,39 +242,46 @@ async fn write_backup(
     Ok((manifest, failures))
 }
 
-/// Whether the storage still has all files of a backup. `folder` has the new ones.
+/// Whether all files of a backup exist with the expected size. `folder` holds the newly uploaded
+/// ones.
 ///
 /// # Errors
-/// [`Error::Lost`] if a new file is missing. If others are missing, a full backup helps.
-async fn is_stored(
+/// [`Error::Lost`] if a newly uploaded file is missing. A missing older file is not an error,
+/// because a full backup replaces it.
+async fn has_all_files(
     repository: &Repository,
     manifest: &Manifest,
     folder: Option<&str>,
 ) -> Result<bool, Error> {
-    let folder_of_cluster = format!("{DATA}/{}", manifest.cluster);
-    let stored = repository.list(&folder_of_cluster).await?.into_iter();
-    let stored: HashMap<String, u64> = stored
+    let cluster_folder = format!("{DATA}/{}", manifest.cluster);
+    let stored: HashMap<String, u64> = repository
+        .list(&cluster_folder)
+        .await?
+        .into_iter()
         .map(|file| (file.location.to_string(), file.size))
         .collect();
-    let is_missing = |file: &&FileInfo| stored.get(&file.path) != Some(&file.bytes);
-    let is_new = |file: &FileInfo| folder.is_some_and(|folder| file.path.starts_with(folder));
-    match manifest.files().find(is_missing) {
-        Some(file) if is_new(file) => Err(Error::Lost {
-            path: file.path.clone(),
-        }),
+    let missing = manifest
+        .files()
+        .find(|file| stored.get(&file.path) != Some(&file.bytes));
+    match missing {
+        Some(file) if folder.is_some_and(|folder| file.path.starts_with(folder)) => {
+            Err(Error::Lost {
+                path: file.path.clone(),
+            })
+        }
         missing => Ok(missing.is_none()),
     }
 }
 
-/// The keys of the previous backup, in order.
+/// A cursor over the keys of the previous backup, in sort order.
 struct BaseBackupCursor {
     keys: MergeReader,
     next: Option<BackupRecord>,
 }
 
 impl BaseBackupCursor {
-    /// Takes the keys up to the end of a partition, or of the whole bucket. Keys up to `after` are
-    /// left out.
+    /// Returns the keys up to the end of `partition`, or of the whole bucket if it is `None`. Skips
+    /// the keys up to and including `after`.
     async fn take(
         &mut self,
         bucket: &str,
@@ -296,15 +315,15 @@ impl BaseBackupCursor {
     }
 }
 
-/// The run that a backup adds.
+/// Builds the sorted run that a new backup adds.
 struct RunBuilder<'a> {
     source: ClusterReader,
     known: BaseBackupCursor,
     writer: RunWriter,
     repository: Repository,
-    /// The counts of keys at the end of each file that is not uploaded yet.
+    /// For each file awaiting upload, the per-bucket key counts at the end of that file.
     counted: VecDeque<Vec<BucketManifest>>,
-    /// The manifest as it was last saved, and when.
+    /// The most recently saved manifest, and when it was saved.
     saved: (Manifest, Instant),
     manifest: Manifest,
     progress: &'a Progress,
@@ -327,8 +346,9 @@ impl RunBuilder<'_> {
             let lacked_region = self.source.lacks_region.load(Ordering::Relaxed);
             match self.write_bucket(bucket, after).await {
                 Ok(()) => {}
-                // The runs keep the keys that they have of this bucket, each with its version. A
-                // restore ignores them, and the next backup compares them with the cluster.
+                // Keys of this bucket that are already in the runs remain there with their
+                // versions. A restore ignores them, and the next backup compares them with the
+                // cluster.
                 Err(error @ (Error::Cluster { .. } | Error::Rejected(_))) => {
                     self.manifest.buckets.pop();
                     self.manifest.missing.push(bucket.name.clone());
@@ -347,7 +367,7 @@ impl RunBuilder<'_> {
             return Err(error);
         }
         for (file, last) in self.writer.finish().await? {
-            self.uploaded(file, last).await?;
+            self.record_upload(file, last).await?;
         }
         Ok(failures)
     }
@@ -384,15 +404,17 @@ impl RunBuilder<'_> {
             source.client = source.client.for_commands();
         }
         let mut first_listing = source.clone();
-        if !self.manifest.missing.is_empty() && !source.may_give_up_region() {
+        if !self.manifest.missing.is_empty() && !source.may_skip_regions() {
             first_listing.attempts = source.attempts.min(ATTEMPTS_AFTER_FAILURE);
         }
-        let found = first_listing.small_bucket(bucket).await?;
+        let found = first_listing.list_small_bucket(bucket).await?;
         let mut reading = VecDeque::new();
-        if let Some(found) = found.filter(|_| after.is_none()) {
+        if let Some(found) = found
+            && after.is_none()
+        {
             let before = self.known.take(name, None, None).await?;
             let (sender, pages) = mpsc::channel(1);
-            tokio::spawn(source.small(name.to_owned(), before, found, sender));
+            tokio::spawn(source.stream_small_bucket(name.to_owned(), before, found, sender));
             return self.write_pages(name, pages).await;
         }
         let first = after.map_or(0, |after| after.partition);
@@ -402,12 +424,13 @@ impl RunBuilder<'_> {
                 && let Some(partition) = partitions.next()
             {
                 let before = self.known.take(name, Some(partition), after).await?;
-                let from = after.filter(|after| after.partition == partition);
-                let from = from.map(|after| after.key.clone());
+                let from = after
+                    .filter(|after| after.partition == partition)
+                    .map(|after| after.key.clone());
                 let (sender, pages) = mpsc::channel(1);
                 let source = source.clone();
                 let bucket = name.to_owned();
-                tokio::spawn(source.partition(bucket, partition, before, from, sender));
+                tokio::spawn(source.stream_partition(bucket, partition, before, from, sender));
                 reading.push_back(pages);
             }
             let Some(pages) = reading.pop_front() else {
@@ -417,7 +440,8 @@ impl RunBuilder<'_> {
         }
     }
 
-    /// Writes what a task reads, and shows in between that the backup is under way.
+    /// Writes the pages that a reader task sends. While waiting, periodically saves the manifest as
+    /// a heartbeat.
     async fn write_pages(
         &mut self,
         bucket: &str,
@@ -425,7 +449,7 @@ impl RunBuilder<'_> {
     ) -> Result<(), Error> {
         loop {
             let (saved, saved_at) = &self.saved;
-            match timeout_at(*saved_at + SHOWS_PROGRESS_EVERY, pages.recv()).await {
+            match timeout_at(*saved_at + HEARTBEAT_INTERVAL, pages.recv()).await {
                 Ok(Some(items)) => self.write(bucket, items?).await?,
                 Ok(None) => return Ok(()),
                 Err(_) => self.save(saved.clone()).await?,
@@ -442,7 +466,7 @@ impl RunBuilder<'_> {
             let is_live = change
                 .as_ref()
                 .is_none_or(|change| change.content.is_some());
-            if let Some(last) = self.manifest.buckets.last_mut().filter(|_| is_live) {
+            if is_live && let Some(last) = self.manifest.buckets.last_mut() {
                 last.keys += 1;
             }
             let content = change.as_ref().and_then(|change| change.content.as_ref());
@@ -451,20 +475,21 @@ impl RunBuilder<'_> {
             let Some(change) = change else {
                 continue;
             };
-            let files = self.writer.files_ended();
+            let files = self.writer.finished_file_count();
             let uploaded = self.writer.push(bucket, change).await?;
-            if self.writer.files_ended() > files {
+            if self.writer.finished_file_count() > files {
                 self.counted.push_back(self.manifest.buckets.clone());
             }
             if let Some((file, last)) = uploaded {
-                self.uploaded(file, last).await?;
+                self.record_upload(file, last).await?;
             }
         }
         Ok(())
     }
 
-    /// A file was uploaded. From now on, an interrupted backup continues after it.
-    async fn uploaded(&mut self, file: FileInfo, last: KeyPosition) -> Result<(), Error> {
+    /// Adds an uploaded file to the manifest and saves a checkpoint, so that an interrupted backup
+    /// resumes after this file.
+    async fn record_upload(&mut self, file: FileInfo, last: KeyPosition) -> Result<(), Error> {
         self.manifest.uploaded += file.bytes;
         let run = self.manifest.runs.last_mut().expect("there is a new run");
         run.files.push(file);

@@ -1,4 +1,4 @@
-//! Errors of backups.
+//! The error type for backup operations.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Why a backup, a restore or another operation on backups failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The destination is not a directory or a URL that can be used.
+    /// The backup location is not a usable directory or URL.
     #[error(
         "invalid backup location '{given}': {reason} (supported: a directory, s3://BUCKET/PATH, \
          gs://BUCKET/PATH, azure://CONTAINER/PATH)"
@@ -18,17 +18,17 @@ pub enum Error {
         /// Why it is invalid.
         reason: String,
     },
-    /// The storage has failed, also after several attempts.
+    /// A storage operation failed, even after retries.
     #[error("failed to {doing}: {reason}")]
     Storage {
         /// The failed operation.
         doing: String,
         /// The cause, if known.
         reason: String,
-        /// The error of the storage.
+        /// The underlying storage error.
         source: object_store::Error,
     },
-    /// The storage has not responded.
+    /// A storage operation timed out.
     #[error(
         "failed to {doing}: backup storage timed out after {} seconds; check for a hung mount \
          or an unreachable server",
@@ -37,15 +37,15 @@ pub enum Error {
     Timeout {
         /// The failed operation.
         doing: String,
-        /// How long the operation has waited.
+        /// The timeout that elapsed.
         after: Duration,
     },
-    /// The cluster has failed, also after several attempts.
+    /// A request to the cluster failed, even after retries.
     #[error("{doing}: {}", .source.message(None))]
     Cluster {
         /// The failed operation.
         doing: String,
-        /// The error of the client.
+        /// The underlying client error.
         source: quorate_client::Error,
     },
     /// The key file cannot be read or written.
@@ -53,50 +53,51 @@ pub enum Error {
     KeyFile {
         /// `read` or `write`.
         doing: &'static str,
-        /// Its path.
+        /// The path of the key file.
         path: PathBuf,
         /// The cause.
         reason: String,
     },
-    /// A file is missing, was changed, or was written with another key.
+    /// A file is missing, modified, or encrypted with a different key.
     #[error("{path} is corrupt or encrypted with a different key")]
     Damaged {
-        /// Its path at the destination.
+        /// The file's path in the repository.
         path: String,
     },
-    /// A file is gone that was stored a short time ago.
+    /// A recently uploaded file has disappeared.
     #[error("uploaded file {path} is missing; check for storage data loss or a concurrent prune")]
     Lost {
-        /// Its path at the destination.
+        /// The file's path in the repository.
         path: String,
     },
-    /// A later version of Quorate has made a backup, and this version does not know its format.
+    /// The backup was written by a newer version of Quorate, in a format that this one cannot read.
     #[error(
         "unsupported backup format in {path}; install Quorate {version} or later (current \
          version {})",
         env!("CARGO_PKG_VERSION")
     )]
     UnsupportedVersion {
-        /// The path of its manifest at the destination.
+        /// The manifest's path in the repository.
         path: String,
-        /// The version that has made it.
+        /// The version of Quorate that wrote the backup.
         version: String,
     },
-    /// The destination has no such backup.
+    /// The repository has no such backup.
     #[error("{0}")]
     NotFound(String),
-    /// The operation contradicts the state of the cluster or of the backup.
+    /// The operation conflicts with the state of the cluster or the backup.
     #[error("{0}")]
     Rejected(String),
 }
 
 impl Error {
-    /// Explains an error of the storage. The library shows the storage's whole response, so this
-    /// looks for the usual mistakes in it.
+    /// Wraps a storage error. `object_store` reports the server's raw response, so this recognizes
+    /// common misconfigurations in it and adds a hint.
     pub(crate) fn storage(doing: String, source: object_store::Error) -> Error {
         let text = source.to_string();
         let reason = if text.contains("169.254.169.254") {
-            // Without other credentials, the library asks the machine's cloud for some.
+            // Without credentials, `object_store` falls back to the cloud's instance metadata
+            // service.
             "object storage credentials not found; set AWS_ACCESS_KEY_ID and \
              AWS_SECRET_ACCESS_KEY, or your provider's equivalent"
                 .to_owned()
@@ -131,26 +132,26 @@ impl Error {
             kind,
             Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         );
-        // Some servers that speak the protocol of S3 respond with this status.
+        // Some S3-compatible servers report a full disk with this status.
         is_full || source.to_string().contains("507 Insufficient Storage")
     }
 
-    /// Whether this process may not read a file, although it may read others.
-    pub(crate) fn is_not_permitted(&self) -> bool {
+    /// Whether the file system denied access to a file.
+    pub(crate) fn is_permission_denied(&self) -> bool {
         let Error::Storage { source, .. } = self else {
             return false;
         };
         io_kind(source) == Some(ErrorKind::PermissionDenied)
     }
 
-    /// Converts an error of the client. `doing` says what was done.
+    /// Returns a function that wraps a client error. `doing` describes the failed operation.
     pub(crate) fn cluster(doing: impl Into<String>) -> impl FnOnce(quorate_client::Error) -> Error {
         let doing = doing.into();
         move |source| Error::Cluster { doing, source }
     }
 }
 
-/// The kind of the error of the file system that has caused this one.
+/// Returns the kind of the first I/O error in the chain of causes.
 fn io_kind(error: &object_store::Error) -> Option<ErrorKind> {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = cause {

@@ -1,4 +1,5 @@
-//! Data files, similar to SSTables: the values of a part of a sorted run, followed by a key index.
+//! Data files, similar to SSTables. Each holds the values of one key range of a sorted run,
+//! followed by a key index.
 //!
 //! The values are in blocks of about 1 MiB. Each block belongs to one bucket. The index is the last
 //! block. A comparison with the cluster reads only the indexes.
@@ -13,13 +14,13 @@ use crate::manifest::{FileInfo, KeyPosition, encode};
 use crate::repository::{Repository, damaged};
 use crate::write::BackupPayload;
 
-/// The size of the values at which a block ends.
+/// The target size of a block, in value bytes.
 const BLOCK_BYTES: usize = 1 << 20;
-/// The size at which a file ends.
+/// The target size of a file.
 const FILE_BYTES: usize = 64 << 20;
-/// The number of keys at which a file ends, so that the list of its keys stays small.
+/// The maximum number of keys per file, which bounds the size of its index.
 const FILE_KEYS: usize = 200_000;
-/// How much is read at a time.
+/// The read-ahead size.
 const READ_BYTES: u64 = 8 << 20;
 
 /// A key in a run.
@@ -27,7 +28,7 @@ const READ_BYTES: u64 = 8 << 20;
 pub(crate) struct Entry {
     pub(crate) partition: u16,
     pub(crate) key: String,
-    /// The version of its content, as in a [`Listing`](quorate_protocol::Listing).
+    /// The version of the key's content, as in a [`Listing`](quorate_protocol::Listing).
     pub(crate) version: u64,
     /// Whether the key was deleted. Otherwise its content is in the block.
     pub(crate) is_deleted: bool,
@@ -42,7 +43,7 @@ pub(crate) struct Block {
     pub(crate) entries: Vec<Entry>,
 }
 
-/// A change of a key since the backup before.
+/// A change to a key since the previous backup.
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub(crate) partition: u16,
@@ -71,7 +72,7 @@ struct OpenFile {
     data: Vec<u8>,
     blocks: Vec<Block>,
     keys: usize,
-    /// The contents of the last block, which is not written yet.
+    /// The values of the current block, which has not been sealed yet.
     contents: Vec<BackupPayload>,
     contents_bytes: usize,
 }
@@ -112,8 +113,11 @@ impl OpenFile {
     }
 
     fn push(&mut self, bucket: &str, change: Change) {
-        let is_other = |block: &Block| block.bucket != bucket;
-        if self.contents_bytes >= BLOCK_BYTES || self.blocks.last().is_some_and(is_other) {
+        let starts_bucket = self
+            .blocks
+            .last()
+            .is_some_and(|block| block.bucket != bucket);
+        if self.contents_bytes >= BLOCK_BYTES || starts_bucket {
             self.end_block();
         }
         if self.blocks.last().is_none_or(|block| block.bytes > 0) {
@@ -160,7 +164,7 @@ impl OpenFile {
     }
 }
 
-/// The number of the block with the list of keys. No other block has it.
+/// The block number reserved for the key index.
 const KEYS_BLOCK: u64 = u64::MAX;
 
 impl RunWriter {
@@ -174,8 +178,8 @@ impl RunWriter {
         }
     }
 
-    /// Adds a change. Changes must come in the order of their positions. Returns a file that was
-    /// uploaded meanwhile, if there is one.
+    /// Appends a change. Changes must be sorted by [`KeyPosition`]. If this fills the current file,
+    /// starts its upload and returns the previously uploaded file, if any.
     pub(crate) async fn push(
         &mut self,
         bucket: &str,
@@ -185,13 +189,13 @@ impl RunWriter {
         if self.file.data.len() < FILE_BYTES && self.file.keys < FILE_KEYS {
             return Ok(None);
         }
-        let uploaded = self.uploaded().await?;
+        let uploaded = self.wait_for_upload().await?;
         self.begin_upload();
         Ok(uploaded)
     }
 
-    /// The number of files that are complete.
-    pub(crate) fn files_ended(&self) -> usize {
+    /// Returns the number of files that have been filled and handed off for upload.
+    pub(crate) fn finished_file_count(&self) -> usize {
         self.count
     }
 
@@ -202,8 +206,8 @@ impl RunWriter {
         self.upload = Some(tokio::spawn(full.upload(self.repository.clone())));
     }
 
-    /// Waits for the upload that is under way.
-    async fn uploaded(&mut self) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
+    /// Waits for the upload in flight, if any.
+    async fn wait_for_upload(&mut self) -> Result<Option<(FileInfo, KeyPosition)>, Error> {
         match self.upload.take() {
             None => Ok(None),
             Some(upload) => match upload.await {
@@ -213,12 +217,12 @@ impl RunWriter {
         }
     }
 
-    /// Uploads what is left. Returns the files that were not returned before.
+    /// Uploads the remaining data. Returns the files that [`RunWriter::push`] has not returned yet.
     pub(crate) async fn finish(&mut self) -> Result<Vec<(FileInfo, KeyPosition)>, Error> {
-        let mut files: Vec<_> = self.uploaded().await?.into_iter().collect();
+        let mut files: Vec<_> = self.wait_for_upload().await?.into_iter().collect();
         if self.file.keys > 0 {
             self.begin_upload();
-            files.extend(self.uploaded().await?);
+            files.extend(self.wait_for_upload().await?);
         }
         Ok(files)
     }
@@ -230,12 +234,12 @@ pub(crate) struct FileReader {
     info: FileInfo,
     cipher: Cipher,
     pub(crate) blocks: Vec<Block>,
-    /// A part of the file that was read, and where it begins.
+    /// The read-ahead buffer, and its offset in the file.
     buffer: (u64, Bytes),
 }
 
 impl FileReader {
-    /// Opens a file, and reads the list of its keys.
+    /// Opens a file and reads its key index.
     pub(crate) async fn open(repository: &Repository, info: &FileInfo) -> Result<Self, Error> {
         let cipher = repository.key().cipher(&info.path, &info.salt);
         let sealed = repository
@@ -252,7 +256,7 @@ impl FileReader {
         })
     }
 
-    /// Reads the contents of a block: those of its keys that were not deleted, in their order.
+    /// Reads the values of a block, in key order. Deleted keys have none.
     pub(crate) async fn contents(&mut self, number: usize) -> Result<Vec<BackupPayload>, Error> {
         let Block { at, bytes, .. } = self.blocks[number];
         let (from, read) = &self.buffer;
@@ -269,9 +273,6 @@ impl FileReader {
             plain.and_then(|plain| rmp_serde::from_slice::<Vec<BackupPayload>>(&plain).ok());
         contents.ok_or_else(|| damaged(&self.info.path))
     }
-}
-
-impl FileReader {
     pub(crate) fn info(&self) -> &FileInfo {
         &self.info
     }
@@ -290,7 +291,7 @@ mod tests {
     use crate::write::StoredValue;
 
     #[test]
-    fn keys_and_values_may_have_more_fields() {
+    fn unknown_fields_in_keys_and_values_are_ignored() {
         let entry = Entry {
             partition: 7,
             key: "ada".to_owned(),

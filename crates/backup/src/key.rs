@@ -17,11 +17,11 @@ const HEADER: &str = "quorate-backup-key-1";
 pub(crate) const SALT_BYTES: usize = 16;
 pub(crate) type Salt = [u8; SALT_BYTES];
 
-/// The key that encrypts all backups at one destination.
+/// The master key that encrypts all backups in a repository.
 ///
-/// Each file is encrypted with AES-256-GCM, under a key of its own. That key is derived from this
-/// one, from the file's path and from a random salt. So a file that was moved, exchanged or changed
-/// cannot be decrypted.
+/// Each file is encrypted with AES-256-GCM under its own key, which is derived from the master key,
+/// the file's path and a random salt. A file that was moved, swapped or modified therefore fails to
+/// decrypt.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key([u8; 32]);
 
@@ -57,15 +57,16 @@ impl Key {
             _ => failed(error.to_string()),
         })?;
         let hex = text.trim().strip_prefix(HEADER).map(str::trim);
-        let key = hex.and_then(|hex| blake3::Hash::from_hex(hex).ok());
-        let key = key.ok_or_else(|| failed("invalid or unsupported key file format".to_owned()))?;
+        let key = hex
+            .and_then(|hex| blake3::Hash::from_hex(hex).ok())
+            .ok_or_else(|| failed("invalid or unsupported key file format".to_owned()))?;
         Ok(Key(*key.as_bytes()))
     }
 
     /// Writes the key to a new file that only its owner can read.
     ///
     /// # Errors
-    /// [`Error::KeyFile`], also if the file exists.
+    /// [`Error::KeyFile`] if the file already exists or cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), Error> {
         let mut options = OpenOptions::new();
         let opened = options.write(true).create_new(true).mode(0o600).open(path);
@@ -81,14 +82,14 @@ impl Key {
         })
     }
 
-    /// A short name for the key, which says nothing about the key itself.
+    /// Returns a short fingerprint that identifies the key without revealing it.
     #[must_use]
     pub fn id(&self) -> String {
         let id = blake3::derive_key("quorate backup: the id of a key", &self.0);
         blake3::Hash::from_bytes(id).to_hex()[..16].to_owned()
     }
 
-    /// The cipher for one file.
+    /// Derives the cipher for one file.
     pub(crate) fn cipher(&self, path: &str, salt: &Salt) -> Cipher {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(salt);
@@ -98,7 +99,6 @@ impl Key {
     }
 }
 
-/// A new random salt.
 pub(crate) fn new_salt() -> Salt {
     let mut salt = [0; SALT_BYTES];
     rand::rng().fill_bytes(&mut salt);
@@ -108,22 +108,22 @@ pub(crate) fn new_salt() -> Salt {
 /// Compresses and encrypts the blocks of one file.
 pub(crate) struct Cipher(LessSafeKey);
 
-/// The level that is fast enough for a network. Higher levels save little.
+/// The zstd level. It is fast enough to keep up with the network, and higher levels save little.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// A block is never larger than this after decompression, because the writer limits it.
+/// The maximum decompressed size of a block. The writer never produces a larger one.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 
-/// A compressed block has at least this size, so that the sizes of small ones say nothing.
+/// The minimum padded size of a compressed block, so that small blocks do not leak their size.
 const PADDED_BYTES_MIN: usize = 512;
 
-/// The size to which a block is padded. There are few such sizes, and each is at most 12 % larger
-/// than the one before. Otherwise, the storage would see how well a value can be compressed
-/// together with a guess that a client has stored beside it.
+/// Returns the padded size of a block. There are few possible sizes, at most 12 % apart. Padding
+/// defends against a compression oracle: the storage provider could otherwise see how well a secret
+/// compresses together with a guess that a client stored next to it.
 ///
 /// Source: Padmé, in K. Nikitin et al., "Reducing Metadata Leakage from Encrypted Files and
 /// Communication with PURBs", 2019.
-fn padded(bytes: usize) -> usize {
+fn padded_size(bytes: usize) -> usize {
     let bytes = bytes.max(PADDED_BYTES_MIN);
     let exponent = bytes.ilog2();
     let digits = exponent.ilog2() + 1;
@@ -131,8 +131,8 @@ fn padded(bytes: usize) -> usize {
 }
 
 impl Cipher {
-    /// The nonce of a block. Each block of a file has a number of its own, and each file has a key
-    /// of its own, so no nonce is used twice with one key.
+    /// Returns a block's nonce. Block numbers are unique within a file and each file has its own
+    /// key, so no nonce is reused with the same key.
     fn nonce(number: u64) -> Nonce {
         let mut nonce = [0; 12];
         nonce[..8].copy_from_slice(&number.to_le_bytes());
@@ -145,7 +145,7 @@ impl Cipher {
         let packed = zstd::bulk::compress(plain, COMPRESSION_LEVEL);
         let mut block = packed.expect("compression in memory does not fail");
         let size = u32::try_from(block.len()).expect("the writer limits blocks");
-        block.resize(padded(block.len() + size_of::<u32>()), 0);
+        block.resize(padded_size(block.len() + size_of::<u32>()), 0);
         let end = block.len() - size_of::<u32>();
         block[end..].copy_from_slice(&size.to_le_bytes());
         let sealed =
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_file_contains_the_key() {
+    fn key_file_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup.key");
         let key = Key::generate();
@@ -187,8 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn a_block_opens_only_at_its_place() {
-        let (key, salt) = (Key::generate(), new_salt());
+    fn block_decrypts_only_with_its_key_path_and_number() {
+        let key = Key::generate();
+        let salt = new_salt();
         let cipher = key.cipher("data/1", &salt);
         let sealed = cipher.seal(3, b"milk");
         assert_eq!(cipher.open(3, &sealed).unwrap(), b"milk");
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_block_does_not_show_a_right_guess() {
+    fn padding_hides_a_correct_guess() {
         let cipher = Key::generate().cipher("data/1", &new_salt());
         let size = |guess: &str| {
             let plain = format!("card=4929-1234-5678-9012 {guess}");
@@ -217,9 +218,9 @@ mod tests {
             size("card=7305-8861-2240-3917")
         );
         for bytes in 1..200_000 {
-            let padded = padded(bytes);
+            let padded = padded_size(bytes);
             assert!(padded >= bytes && padded <= (bytes + bytes / 8).max(PADDED_BYTES_MIN));
-            assert_eq!(super::padded(padded), padded);
+            assert_eq!(padded_size(padded), padded);
         }
     }
 }

@@ -19,16 +19,16 @@ use crate::parts::{
 use crate::restore::Outcome;
 use crate::retries::{LARGE_VALUE_TIMEOUT, RetryState};
 use crate::target::RestoreTarget;
-use crate::write::{BackupPayload, StoredValue, lifetime, restored};
+use crate::write::{BackupPayload, StoredValue, expiry_spec, to_new_values};
 
-/// A value that expires this soon may have expired by the clock of a node.
+/// A value this close to its expiry may already have expired by a node's clock.
 const EXPIRES_SOON_MS: u64 = 60_000;
 
 const MAY_BE_INCOMPLETE: &str = "large value was modified during the restore and may be \
                                  incomplete; restore into a new bucket with --as and compare";
 
-/// The options of a read or condition that sees every value on a majority of the replicas.
-/// Fallbacks do not count, and the bucket's quorums may be lower or higher.
+/// Returns the options for a read or condition that sees every value stored on a majority of the
+/// primaries, regardless of the bucket's own quorums. Fallbacks do not count.
 pub(crate) fn majority_read() -> Options {
     Options {
         r: Some(Quorum::Majority),
@@ -37,17 +37,17 @@ pub(crate) fn majority_read() -> Options {
     }
 }
 
-/// What earlier attempts of this run have done to a key.
+/// The progress of earlier attempts to restore a key in this run.
 #[derive(Default)]
 pub(crate) struct KeyProgress {
-    /// Whether they may have changed it.
+    /// Whether an attempt may have modified the key.
     pub(crate) has_written: bool,
     /// The first part of a counter, set or map that is not merged yet.
     pub(crate) next_part: usize,
 }
 
 impl KeyProgress {
-    /// The outcome once nothing is left to write.
+    /// Returns the outcome for a key that needs no further writes.
     pub(crate) fn outcome(&self) -> Outcome {
         if self.has_written {
             Outcome::Written
@@ -66,7 +66,7 @@ enum LimitMode {
     Denied,
 }
 
-/// The restore of one key.
+/// The state of one key's restore, across retries.
 pub(crate) struct KeyRestore<'a> {
     client: Client,
     target: &'a RestoreTarget,
@@ -97,7 +97,7 @@ impl<'a> KeyRestore<'a> {
         }
     }
 
-    /// Writes the key, with retries. An error ends the restore of its bucket.
+    /// Writes the key, with retries. An error aborts the restore of the whole bucket.
     pub(crate) async fn run(
         mut self,
         clock: &dyn Clock,
@@ -143,7 +143,8 @@ impl<'a> KeyRestore<'a> {
         )))
     }
 
-    /// Lifts the limits or shrinks the parts, if that may avoid this error. Returns whether it did.
+    /// Switches to oversized writes or smaller parts if that may avoid `error`. Returns whether
+    /// anything changed.
     fn adapt_to_limits(&mut self, error: &ClientError) -> bool {
         match (self.limits, error.rejection(), self.part_len) {
             (LimitMode::Ordinary, ..) if may_exceed_limit(error) => {
@@ -197,7 +198,9 @@ impl<'a> KeyRestore<'a> {
                 self.add_siblings(&bucket, values).await
             }
             BackupPayload::Values(values) => {
-                let put = bucket.restore(&self.key, restored(values)).options(options);
+                let put = bucket
+                    .restore(&self.key, to_new_values(values))
+                    .options(options);
                 creation_outcome(put.if_absent().await)
             }
             BackupPayload::Crdt(stored) => match (&stored.value, &self.target.crdts) {
@@ -221,7 +224,7 @@ impl<'a> KeyRestore<'a> {
     fn write_options(&self, mut options: Options) -> Options {
         if self.limits == LimitMode::Oversized {
             options.allow_oversized = true;
-            // The read before the next part must see this one.
+            // The read that precedes the next part must observe this write.
             options.w = Some(Quorum::Majority);
         }
         options
@@ -237,11 +240,11 @@ impl<'a> KeyRestore<'a> {
         len
     }
 
-    /// Adds the values as siblings of whatever clients have written, except those that an earlier
-    /// attempt or run has left in the key.
+    /// Adds the values as siblings of whatever clients have written, skipping those that an earlier
+    /// attempt or run already restored.
     ///
-    /// A value that a client has replaced since looks like one that was never restored. It is added
-    /// again, because a stale sibling is better than a lost value.
+    /// A value that a client has since replaced is indistinguishable from one that was never
+    /// restored. It is added again, because a stale sibling is better than a lost value.
     async fn add_siblings(
         &mut self,
         bucket: &Bucket,
@@ -268,7 +271,7 @@ impl<'a> KeyRestore<'a> {
         while !missing.is_empty() {
             let len = self.next_part_len(missing.len(), PART_SIBLINGS_MAX);
             bucket
-                .restore(&self.key, restored(&missing[..len]))
+                .restore(&self.key, to_new_values(&missing[..len]))
                 .options(self.write_options(Options::default()))
                 .context(None)
                 .await?;
@@ -278,7 +281,7 @@ impl<'a> KeyRestore<'a> {
         Ok(self.progress.outcome())
     }
 
-    /// Creates a Redis value if the key is absent, or completes one that has only its first parts.
+    /// Creates a Redis value if the key is absent, or completes a partially restored one.
     async fn write_redis(
         &mut self,
         bucket: &Bucket,
@@ -314,7 +317,7 @@ impl<'a> KeyRestore<'a> {
                 let create = bucket
                     .change(&self.key, &Operation::Redis(KeyCommand::restore(&part)))
                     .options(options)
-                    .ttl(lifetime(expires_ms))
+                    .ttl(expiry_spec(expires_ms))
                     .if_absent();
                 if let Outcome::Present = creation_outcome(create.await)? {
                     return Ok(Outcome::Present);
@@ -337,7 +340,7 @@ impl<'a> KeyRestore<'a> {
     }
 }
 
-/// The outcome of a write with the condition that its key is absent.
+/// Converts the result of an `if_absent` write into an [`Outcome`].
 fn creation_outcome<T>(result: Result<T, ClientError>) -> Result<Outcome, ClientError> {
     match result {
         Ok(_) => Ok(Outcome::Written),
@@ -363,7 +366,7 @@ fn may_exceed_limit(error: &ClientError) -> bool {
     )
 }
 
-/// Drops the siblings that expire until this time. Returns whether the key still has a value then.
+/// Drops the siblings that expire by `until_ms`. Returns whether the key still has a value.
 fn drop_expired(content: &mut BackupPayload, until_ms: u64) -> bool {
     let remains = |expires_ms: Option<u64>| expires_ms.is_none_or(|end| end > until_ms);
     match content {

@@ -2,29 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{CLUSTER_BUCKET, timestamp_text};
+use quorate_protocol::{CLUSTER_BUCKET, format_timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::key::Salt;
-use crate::legacy::upgrade_property;
 use crate::repository::{Repository, damaged};
 
-/// The latest format that this version can read. The [crate documentation](crate#later-versions)
-/// says when it rises.
+/// The newest format that this version can read. The [crate documentation](crate#later-versions)
+/// explains when to increment it.
 const FORMAT: u32 = 1;
 
 /// The maximum size of a manifest: enough for some 500,000 files of 64 MiB.
 const MANIFEST_BYTES_MAX: usize = 96 << 20;
 
-/// The maximum size of a manifest with its padding. Nobody reads larger ones, because Quorate has
-/// not written them.
+/// The maximum size of a padded, encrypted manifest. Larger files cannot have been written by
+/// Quorate, and are not read.
 const SEALED_BYTES_MAX: u64 = 128 << 20;
 
-/// The manifests of finished backups, including partial ones.
+/// The folder for the manifests of finished backups, including partial ones.
 pub(crate) const COMPLETE: &str = "backups";
 pub(crate) const UNFINISHED: &str = "unfinished";
-/// The manifests of backups that were deleted less than a day ago.
+/// The folder for the manifests of backups deleted less than a day ago.
 pub(crate) const DELETED: &str = "deleted";
 pub(crate) const DATA: &str = "data";
 
@@ -35,24 +34,24 @@ struct ManifestHeader {
     version: String,
 }
 
-/// A backup: its buckets, and the files that it needs.
+/// Describes a backup: its buckets, and the files that it needs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The format that a reader must know.
+    /// The format number that a reader must support.
     format: u32,
     /// The version of Quorate that began the backup.
     version: String,
-    /// The cluster from which it was made.
+    /// The id of the source cluster.
     pub cluster: String,
-    /// The number of the backup: one more than that of the latest backup when this one began. It
-    /// gives the order of backups, so a clock that was wrong once does not matter.
+    /// The sequence number: one more than the latest backup's when this one started. Backups are
+    /// ordered by number, so a temporarily wrong clock cannot reorder them.
     pub number: u64,
-    /// The number of partitions of that cluster. Keys are sorted by partition.
+    /// The source cluster's partition count. Keys are sorted by partition.
     pub(crate) partitions: u16,
-    /// When the backup began, in milliseconds since the Unix epoch. Every write that was
-    /// acknowledged before this time is in it.
+    /// When the backup started, in milliseconds since the Unix epoch. The backup contains every
+    /// write acknowledged before this time.
     pub started_ms: u64,
-    /// When the backup was complete, in milliseconds since the Unix epoch. 0 until then.
+    /// When the backup completed, in milliseconds since the Unix epoch. 0 while it is unfinished.
     pub finished_ms: u64,
     /// When the manifest was written, in milliseconds since the Unix epoch.
     pub(crate) saved_ms: u64,
@@ -62,9 +61,10 @@ pub struct Manifest {
     pub uploaded: u64,
     /// The buckets, by name.
     pub buckets: Vec<BucketManifest>,
-    /// The runs, the oldest first.
+    /// The sorted runs, oldest first.
     pub(crate) runs: Vec<Run>,
-    /// The last key in the files of an unfinished backup. `None` if it has no files yet.
+    /// The resume point of an unfinished backup: its last uploaded key. `None` before the first
+    /// upload.
     pub(crate) reached: Option<KeyPosition>,
     /// The buckets that could not be read. They are not in [`Manifest::buckets`].
     pub missing: Vec<String>,
@@ -79,26 +79,28 @@ pub struct Manifest {
 /// A bucket in a backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BucketManifest {
-    /// Its name.
+    /// The bucket's name.
     pub name: String,
-    /// Its properties, if a client created it. Otherwise only its regions, if they were limited.
+    /// The properties of an explicitly created bucket. An implicit bucket has only its regions
+    /// here, if they were restricted.
     pub properties: Option<Vec<(String, String)>>,
-    /// Its generation. Each drop of the bucket begins the next one.
+    /// The bucket's generation, which each drop increments.
     pub(crate) generation: u32,
-    /// The number of its keys.
+    /// The number of keys in the bucket.
     pub keys: u64,
-    /// Whether the keys were copied from the previous backup. Only earlier versions do that, and
-    /// they require this field.
+    /// Whether the keys were copied from the previous backup. Always false now, but earlier
+    /// versions require this field.
     pub(crate) is_stale: bool,
     /// The home region of its keyspace. `None` in the backups of earlier versions.
     #[serde(default)]
     pub(crate) home: Option<String>,
-    /// The defaults that applied if it has no properties. A restore only compares them.
+    /// The defaults that applied to a bucket without its own properties. A restore only reports
+    /// differences from them.
     #[serde(default)]
     pub(crate) defaults: Vec<(String, String)>,
 }
 
-/// Keys that were changed between two backups, in the order of their positions.
+/// A sorted run: the keys changed between two backups, ordered by [`KeyPosition`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Run {
     pub(crate) files: Vec<FileInfo>,
@@ -110,20 +112,19 @@ impl Run {
     }
 }
 
-/// A file with keys and values.
+/// The metadata of a data file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct FileInfo {
     pub(crate) path: String,
     pub(crate) salt: Salt,
-    /// Its size.
     pub(crate) bytes: u64,
-    /// Where the list of its keys begins. The values are before it.
+    /// The offset of the key index, which follows the values.
     pub(crate) keys_at: u64,
-    /// The names of the buckets of its keys.
+    /// The buckets that have keys in this file.
     pub(crate) buckets: Vec<String>,
 }
 
-/// The place of a key in the order of a backup.
+/// A key's position in the sort order of a backup.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct KeyPosition {
     pub(crate) bucket: String,
@@ -132,7 +133,7 @@ pub(crate) struct KeyPosition {
 }
 
 impl Manifest {
-    /// A backup that begins now, on top of these runs.
+    /// Creates the manifest of a new backup that builds on `runs`.
     pub(crate) fn new(
         cluster: String,
         number: u64,
@@ -173,10 +174,11 @@ impl Manifest {
         self.buckets.iter().any(|bucket| bucket.name == name)
     }
 
-    /// The buckets of clients, without the cluster's own one.
+    /// Returns the user buckets, which excludes the system bucket.
     pub fn clients_buckets(&self) -> impl Iterator<Item = &BucketManifest> {
-        let buckets = self.buckets.iter();
-        buckets.filter(|bucket| bucket.name != CLUSTER_BUCKET)
+        self.buckets
+            .iter()
+            .filter(|bucket| bucket.name != CLUSTER_BUCKET)
     }
 
     /// The number of keys in [`Manifest::clients_buckets`].
@@ -185,33 +187,35 @@ impl Manifest {
         self.clients_buckets().map(|bucket| bucket.keys).sum()
     }
 
-    /// The size of all files that the backup needs, in bytes. Other backups may need them too.
+    /// Returns the total size of the backup's files in bytes, including files shared with other
+    /// backups.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(Run::bytes).sum()
     }
 
-    /// The runs on which the next backup can build. A run is replaced once the later ones together
-    /// are larger. So the sizes of the runs grow geometrically towards the first one, and there are
-    /// never many.
+    /// Returns the runs that the next backup can reuse. A run is replaced once the later runs
+    /// together outgrow it. Run sizes therefore grow geometrically towards the oldest, which keeps
+    /// their number small.
     pub(crate) fn kept_runs(&self) -> &[Run] {
-        let mut later = self.bytes();
-        let is_kept = |run: &&Run| {
-            later -= run.bytes();
-            run.bytes() >= later
-        };
-        let kept = self.runs.iter().take_while(is_kept).count();
-        &self.runs[..kept]
+        let mut later_bytes = self.bytes();
+        for (index, run) in self.runs.iter().enumerate() {
+            later_bytes -= run.bytes();
+            if run.bytes() < later_bytes {
+                return &self.runs[..index];
+            }
+        }
+        &self.runs
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &FileInfo> {
         self.runs.iter().flat_map(|run| &run.files)
     }
 
-    /// The path of the manifest in this folder. The number comes first, so that the names are in
-    /// the order of the backups.
+    /// Returns the manifest's path in `folder`. The name starts with the number, so that names sort
+    /// in backup order.
     pub(crate) fn path(&self, repository: &Repository, folder: &str) -> String {
-        let time = time_name(self.started_ms);
+        let time = file_name_timestamp(self.started_ms);
         let folder = repository.path(folder);
         format!("{folder}/{}/{:010}-{time}", self.cluster, self.number)
     }
@@ -233,32 +237,26 @@ impl Manifest {
         repository.put_sealed(&path, &plain).await
     }
 
-    /// Reads a manifest. Only one that was encrypted with the key, for exactly this path, counts.
+    /// Reads a manifest. It must have been encrypted with the repository's key for exactly this
+    /// path.
     ///
     /// # Errors
-    /// [`Error::UnsupportedVersion`] if this version does not know its format. [`Error::Damaged`],
-    /// and those of the storage.
+    /// [`Error::UnsupportedVersion`] if the format is unknown, [`Error::Damaged`] if the file is
+    /// missing or cannot be decrypted, or a storage error.
     pub(crate) async fn load(repository: &Repository, path: &str) -> Result<Manifest, Error> {
         let plain = repository.get_sealed(path, SEALED_BYTES_MAX).await?;
-        let origin: ManifestHeader = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
+        let header: ManifestHeader = rmp_serde::from_slice(&plain).map_err(|_| damaged(path))?;
         match rmp_serde::from_slice::<Manifest>(&plain) {
-            Ok(mut manifest) if origin.format <= FORMAT => {
-                let buckets = manifest.buckets.iter_mut();
-                for properties in buckets.filter_map(|bucket| bucket.properties.as_mut()) {
-                    let upgrade = |(name, value)| upgrade_property(name, value);
-                    *properties = properties.drain(..).map(upgrade).collect();
-                }
-                Ok(manifest)
-            }
+            Ok(manifest) if header.format <= FORMAT => Ok(manifest),
             _ => Err(Error::UnsupportedVersion {
                 path: path.to_owned(),
-                version: origin.version,
+                version: header.version,
             }),
         }
     }
 
-    /// The latest finished backup of a cluster. `None` if there is none. Files that cannot be
-    /// decrypted or read do not count, because anyone may have written them.
+    /// Returns the latest finished backup of a cluster, if any. Skips files that cannot be read or
+    /// decrypted, because anyone may have written them.
     ///
     /// # Errors
     /// If the storage fails.
@@ -269,7 +267,7 @@ impl Manifest {
         Manifest::latest_where(repository, cluster, |_| true).await
     }
 
-    /// As [`Manifest::latest`], among the backups that are wanted.
+    /// Like [`Manifest::latest`], but considers only backups that satisfy `is_wanted`.
     pub(crate) async fn latest_where(
         repository: &Repository,
         cluster: &str,
@@ -280,23 +278,25 @@ impl Manifest {
             match Manifest::load(repository, &saved.path).await {
                 Ok(manifest) if is_wanted(&manifest) => return Ok(Some(manifest)),
                 Ok(_) | Err(Error::Damaged { .. }) => {}
-                Err(error) if error.is_not_permitted() => {}
+                Err(error) if error.is_permission_denied() => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(None)
     }
 
-    /// The unfinished backup of a cluster with this number. `None` if there is none that can be
-    /// read.
+    /// Returns the cluster's unfinished backup with this number, if there is a readable one.
     pub(crate) async fn unfinished(
         repository: &Repository,
         cluster: &str,
         number: u64,
     ) -> Result<Option<Manifest>, Error> {
         let all = list_manifests(repository, UNFINISHED).await?;
-        let is_meant = |saved: &&ManifestFile| saved.cluster == cluster && saved.number == number;
-        for saved in all.iter().rev().filter(is_meant) {
+        let candidates = all
+            .iter()
+            .rev()
+            .filter(|saved| saved.cluster == cluster && saved.number == number);
+        for saved in candidates {
             if let Ok(manifest) = Manifest::load(repository, &saved.path).await {
                 return Ok(Some(manifest));
             }
@@ -305,13 +305,13 @@ impl Manifest {
     }
 }
 
-/// All finished backups at one place.
+/// All finished backups in a repository.
 #[derive(Debug, Default)]
 pub struct BackupCatalog {
-    /// The backups of one cluster after the other, the oldest first.
+    /// The backups, grouped by cluster, oldest first.
     pub all: Vec<Manifest>,
-    /// The paths of files that look like manifests and are none. Either they are damaged, and their
-    /// backups cannot be restored, or others have written them.
+    /// The paths of files that are named like manifests but cannot be decoded. They are either
+    /// corrupt, so that their backups cannot be restored, or were written by someone else.
     pub damaged: Vec<String>,
 }
 
@@ -319,7 +319,7 @@ impl BackupCatalog {
     /// Reads the manifests of all finished backups.
     ///
     /// # Errors
-    /// If the storage fails, or if a later version has made one that this version cannot read.
+    /// If the storage fails, or if a backup has a newer format than this version can read.
     pub async fn load(repository: &Repository) -> Result<BackupCatalog, Error> {
         let mut backups = BackupCatalog::default();
         for saved in list_manifests(repository, COMPLETE).await? {
@@ -332,13 +332,15 @@ impl BackupCatalog {
         Ok(backups)
     }
 
-    /// The latest backup of each cluster that began at this time or earlier, by the clock of the
-    /// machine that made it. `None` for the latest ones by their numbers.
+    /// Returns each cluster's latest backup that started at or before `at_ms`, by the clock of the
+    /// machine that made it. Without `at_ms`, returns each cluster's highest-numbered backup.
     #[must_use]
     pub fn latest(&self, at_ms: Option<u64>) -> Vec<&Manifest> {
-        let in_time = |backup: &&Manifest| at_ms.is_none_or(|at| backup.started_ms <= at);
         let mut latest: BTreeMap<&str, &Manifest> = BTreeMap::new();
-        for backup in self.all.iter().filter(in_time) {
+        for backup in &self.all {
+            if at_ms.is_some_and(|at_ms| backup.started_ms > at_ms) {
+                continue;
+            }
             let before = latest.get(&*backup.cluster);
             let is_later = before.is_none_or(|before| before.started_ms <= backup.started_ms);
             if at_ms.is_none() || is_later {
@@ -351,77 +353,87 @@ impl BackupCatalog {
     /// The latest backup of a cluster that has this bucket.
     #[must_use]
     pub fn latest_with(&self, cluster: &str, bucket: &str) -> Option<&Manifest> {
-        let mut all = self.all.iter();
-        all.rfind(|backup| backup.cluster == cluster && backup.has_bucket(bucket))
+        self.all
+            .iter()
+            .rfind(|backup| backup.cluster == cluster && backup.has_bucket(bucket))
     }
 }
 
-/// A file with the name of a manifest. Its name proves nothing.
+/// A file that is named like a manifest. Its contents have not been authenticated.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ManifestFile {
     pub(crate) cluster: String,
     pub(crate) number: u64,
-    /// The last part of its path, which also begins the names of the backup's data folders.
+    /// The file name, which is also the prefix of the backup's data folder names.
     pub(crate) name: String,
     pub(crate) path: String,
 }
 
-/// The files with names of manifests in a folder, the oldest backup of each cluster first.
-pub(crate) async fn list_manifests(
-    repository: &Repository,
-    folder: &str,
-) -> Result<Vec<ManifestFile>, Error> {
-    let objects = repository.list(folder).await?.into_iter();
-    let saved = |object: object_store::ObjectMeta| {
-        let path = object.location.to_string();
+impl ManifestFile {
+    /// Parses a path that ends in `CLUSTER/NUMBER-TIME`.
+    fn parse(path: String) -> Option<ManifestFile> {
         let mut parts = path.rsplit('/');
-        let (name, cluster) = (parts.next()?.to_owned(), parts.next()?.to_owned());
+        let name = parts.next()?.to_owned();
+        let cluster = parts.next()?.to_owned();
         Some(ManifestFile {
             cluster,
             number: name.split_once('-')?.0.parse().ok()?,
             name,
             path,
         })
-    };
-    let mut all: Vec<ManifestFile> = objects.filter_map(saved).collect();
+    }
+}
+
+/// Lists the files in `folder` that are named like manifests, sorted by cluster and number.
+pub(crate) async fn list_manifests(
+    repository: &Repository,
+    folder: &str,
+) -> Result<Vec<ManifestFile>, Error> {
+    let mut all: Vec<ManifestFile> = repository
+        .list(folder)
+        .await?
+        .into_iter()
+        .filter_map(|object| ManifestFile::parse(object.location.to_string()))
+        .collect();
     all.sort();
     Ok(all)
 }
 
-/// Encodes a part of a backup. Structures are maps with the names of their fields, so that later
-/// versions can add fields.
+/// Encodes a value as MessagePack with named fields, so that later versions can add fields.
 pub(crate) fn encode(part: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec_named(part).expect("it can be encoded")
 }
 
-/// A time as a part of the name of a file, such as `2030-01-31T12-00-00.000Z`. Not every file
-/// system allows colons.
-fn time_name(ms: u64) -> String {
-    timestamp_text(ms).replace(':', "-")
+/// Formats a time for a file name, such as `2030-01-31T12-00-00.000Z`. Some file systems do not
+/// allow colons.
+fn file_name_timestamp(ms: u64) -> String {
+    format_timestamp(ms).replace(':', "-")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn with_runs(sizes: &[u64]) -> Manifest {
-        let run = |bytes: &u64| Run {
-            files: vec![FileInfo {
-                path: String::new(),
-                salt: Salt::default(),
-                bytes: *bytes,
-                keys_at: 0,
-                buckets: Vec::new(),
-            }],
-        };
+    fn manifest_with_runs(sizes: &[u64]) -> Manifest {
         let mut manifest = Manifest::new(String::new(), 1, 256, 1, Vec::new());
-        manifest.runs = sizes.iter().map(run).collect();
+        manifest.runs = sizes
+            .iter()
+            .map(|&bytes| Run {
+                files: vec![FileInfo {
+                    path: String::new(),
+                    salt: Salt::default(),
+                    bytes,
+                    keys_at: 0,
+                    buckets: Vec::new(),
+                }],
+            })
+            .collect();
         manifest
     }
 
     #[test]
     fn small_runs_are_replaced_by_one() {
-        let kept = |sizes: &[u64]| with_runs(sizes).kept_runs().len();
+        let kept = |sizes: &[u64]| manifest_with_runs(sizes).kept_runs().len();
         assert_eq!(kept(&[1000]), 1);
         assert_eq!(kept(&[1000, 10]), 2);
         assert_eq!(kept(&[1000, 10, 10]), 3);
@@ -435,8 +447,11 @@ mod tests {
             0,
             "the next backup uploads everything again"
         );
-        // Many small changes never need many runs, and are uploaded only a few times each.
-        let (mut sizes, mut uploaded, mut most) = (vec![100_000], 0, 0);
+        // A long series of small changes needs few runs, and re-uploads each change only a few
+        // times.
+        let mut sizes = vec![100_000];
+        let mut uploaded = 0;
+        let mut most = 0;
         for _ in 0..1000 {
             let kept = kept(&sizes);
             let size = sizes.drain(kept..).sum::<u64>() + 10;

@@ -1,21 +1,23 @@
 //! Merges the sorted runs of an incremental backup. For each key, the newest run wins.
 
+use std::cmp::Reverse;
+
 use crate::error::Error;
 use crate::file::{Entry, FileReader};
 use crate::manifest::{FileInfo, KeyPosition, Manifest, Run};
 use crate::repository::Repository;
 use crate::write::BackupPayload;
 
-/// The keys of one run, in the order of their positions.
+/// A cursor over the keys of one run, in sort order.
 struct RunReader {
     /// The files that are still to be read, in reverse order.
     files: Vec<FileInfo>,
     open: Option<FileReader>,
     block: usize,
     entry: usize,
-    /// The number of entries before the current one in its block that have a content.
+    /// The number of live entries that precede the current one in its block.
     contents_before: usize,
-    /// The contents of one block, and its number.
+    /// The number and the values of the most recently read block.
     contents: Option<(usize, Vec<BackupPayload>)>,
 }
 
@@ -31,15 +33,17 @@ impl RunReader {
         }
     }
 
-    /// The current key, with the name of its bucket.
+    /// Returns the bucket name and the entry at the cursor.
     fn current(&self) -> Option<(&str, &Entry)> {
         let block = self.open.as_ref()?.blocks.get(self.block)?;
         Some((&block.bucket, block.entries.get(self.entry)?))
     }
 
-    fn is_at(&self, at: &KeyPosition) -> bool {
-        let current = self.current().map(|(bucket, entry)| order(bucket, entry));
-        current == Some((&*at.bucket, at.partition, &*at.key))
+    fn is_at(&self, position: &KeyPosition) -> bool {
+        let current = self
+            .current()
+            .map(|(bucket, entry)| sort_key(bucket, entry));
+        current == Some((&*position.bucket, position.partition, &*position.key))
     }
 
     fn is_deleted(&self) -> bool {
@@ -50,18 +54,24 @@ impl RunReader {
         self.contents_before += usize::from(!self.is_deleted());
         self.entry += 1;
         if self.current().is_none() {
-            (self.block, self.entry, self.contents_before) = (self.block + 1, 0, 0);
+            self.block += 1;
+            self.entry = 0;
+            self.contents_before = 0;
         }
     }
 
-    /// Opens the next file if the current one has no more keys. Returns a file that cannot be read.
+    /// Opens the next file once the current one is exhausted. An error includes the unreadable
+    /// file.
     async fn load(&mut self, repository: &Repository) -> Result<(), (FileInfo, Error)> {
         while self.current().is_none() {
-            (self.open, self.contents) = (None, None);
+            self.open = None;
+            self.contents = None;
             let Some(next) = self.files.pop() else {
                 return Ok(());
             };
-            (self.block, self.entry, self.contents_before) = (0, 0, 0);
+            self.block = 0;
+            self.entry = 0;
+            self.contents_before = 0;
             match FileReader::open(repository, &next).await {
                 Ok(file) => self.open = Some(file),
                 Err(error) => return Err((next, error)),
@@ -70,13 +80,13 @@ impl RunReader {
         Ok(())
     }
 
-    /// The content of the current key.
+    /// Reads the content of the current key.
     async fn content(&mut self) -> Result<BackupPayload, Error> {
         let file = self.open.as_mut().expect("there is a current key");
         if self
             .contents
             .as_ref()
-            .is_none_or(|(of, _)| *of != self.block)
+            .is_none_or(|(block, _)| *block != self.block)
         {
             let contents = file.contents(self.block).await?;
             self.contents = Some((self.block, contents));
@@ -87,16 +97,16 @@ impl RunReader {
     }
 }
 
-/// A key of a backup.
+/// A live key in a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BackupRecord {
     pub(crate) at: KeyPosition,
     pub(crate) version: u64,
-    /// The content, if it was asked for. `None` if it cannot be read.
+    /// The content. `None` if it was not requested or cannot be read.
     pub(crate) content: Option<BackupPayload>,
 }
 
-/// Reads the keys of a backup in the order of their positions.
+/// Reads the keys of a backup in sort order, with a k-way merge of its runs.
 pub(crate) struct MergeReader {
     repository: Repository,
     runs: Vec<RunReader>,
@@ -116,8 +126,8 @@ impl MergeReader {
         }
     }
 
-    /// Only the keys of these buckets. Files without them are not read.
-    pub(crate) fn only(mut self, is_wanted: impl Fn(&str) -> bool) -> Self {
+    /// Restricts the reader to files that contain at least one wanted bucket.
+    pub(crate) fn retain_buckets(mut self, is_wanted: impl Fn(&str) -> bool) -> Self {
         for run in &mut self.runs {
             run.files
                 .retain(|file| file.buckets.iter().any(|bucket| is_wanted(bucket)));
@@ -125,7 +135,8 @@ impl MergeReader {
         self
     }
 
-    /// The next key whose bucket is wanted. Damaged files are skipped and noted.
+    /// Returns the next live key in a wanted bucket. Damaged files are skipped and added to
+    /// `damaged`.
     ///
     /// # Errors
     /// If the storage fails.
@@ -136,13 +147,16 @@ impl MergeReader {
         loop {
             for run in &mut self.runs {
                 while let Err((file, error)) = run.load(&self.repository).await {
-                    note_damage(&mut self.damaged, &file, error)?;
+                    record_damage(&mut self.damaged, &file, error)?;
                 }
             }
-            let heads = self.runs.iter().enumerate();
-            let heads = heads.filter_map(|(at, run)| Some((at, run.current()?)));
-            let first =
-                heads.min_by(|(a, x), (b, y)| order(x.0, x.1).cmp(&order(y.0, y.1)).then(b.cmp(a)));
+            // The smallest key comes first. Among equal keys, the newest run wins.
+            let first = self
+                .runs
+                .iter()
+                .enumerate()
+                .filter_map(|(index, run)| Some((index, run.current()?)))
+                .min_by_key(|&(index, (bucket, entry))| (sort_key(bucket, entry), Reverse(index)));
             let Some((latest, (bucket, entry))) = first else {
                 return Ok(None);
             };
@@ -157,7 +171,7 @@ impl MergeReader {
             };
             let is_live = !entry.is_deleted && is_wanted(bucket);
             let mut content = None;
-            // If the latest value is damaged, an earlier one is better than none.
+            // If the newest value is damaged, fall back to an older one.
             for run in self.runs[..=latest].iter_mut().rev() {
                 let has_value = run.is_at(&found.at) && !run.is_deleted();
                 if !(is_live && self.with_contents && has_value) {
@@ -169,9 +183,13 @@ impl MergeReader {
                         break;
                     }
                     Err(error) => {
-                        let file = run.open.as_ref().map(FileReader::info);
-                        let file = file.expect("there is a current key").clone();
-                        note_damage(&mut self.damaged, &file, error)?;
+                        let file = run
+                            .open
+                            .as_ref()
+                            .map(FileReader::info)
+                            .expect("there is a current key")
+                            .clone();
+                        record_damage(&mut self.damaged, &file, error)?;
                     }
                 }
             }
@@ -187,12 +205,12 @@ impl MergeReader {
     }
 }
 
-fn order<'a>(bucket: &'a str, entry: &'a Entry) -> (&'a str, u16, &'a str) {
+fn sort_key<'a>(bucket: &'a str, entry: &'a Entry) -> (&'a str, u16, &'a str) {
     (bucket, entry.partition, &entry.key)
 }
 
-/// Notes a damaged file. Any other error ends the operation.
-fn note_damage(damaged: &mut Vec<FileInfo>, file: &FileInfo, error: Error) -> Result<(), Error> {
+/// Records a damaged file. Any other error is propagated.
+fn record_damage(damaged: &mut Vec<FileInfo>, file: &FileInfo, error: Error) -> Result<(), Error> {
     match error {
         Error::Damaged { .. } => {
             if damaged.iter().all(|known| known.path != file.path) {
@@ -205,8 +223,8 @@ fn note_damage(damaged: &mut Vec<FileInfo>, file: &FileInfo, error: Error) -> Re
 }
 
 impl Manifest {
-    /// Reads the keys of this backup.
-    pub(crate) fn merged(&self, repository: &Repository, with_contents: bool) -> MergeReader {
+    /// Returns a reader over the merged runs of this backup.
+    pub(crate) fn merge_reader(&self, repository: &Repository, with_contents: bool) -> MergeReader {
         MergeReader::new(repository, &self.runs, with_contents)
     }
 }

@@ -1,11 +1,11 @@
 //! Model-based tests of backups, with clock jumps, storage failures and foreign files.
 //!
-//! - The latest backup has what was there when it was made. An interrupted one that was continued
-//!   may have earlier values.
-//! - `--at` gives the latest backup up to that time.
-//! - `prune` never removes what a kept backup needs, and frees all other space.
-//! - The files of others stop nothing.
-//! - A schedule makes a backup whenever one is due.
+//! - The latest backup matches the data at the time it was made. A resumed backup may contain older
+//!   values.
+//! - `--at` selects the latest backup up to that time.
+//! - `prune` never removes what a retained backup needs, and frees all other space.
+//! - Foreign files in the repository cause no failures.
+//! - A schedule starts a backup whenever one is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -33,17 +33,17 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const START_MS: u64 = 1_900_000_000_000;
 
-/// The outcome of a storage operation.
+/// A fault injected into a storage operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     Fails,
     Hangs,
 }
 
-/// The faults of a storage.
+/// Injects failures, hangs and a capacity limit into a repository's storage.
 #[derive(Debug, Default)]
 pub(crate) struct FaultInjector {
-    /// The number of operations before one has this fault.
+    /// The pending fault, and the number of operations that succeed before it.
     next: Mutex<Option<(u32, Fault)>>,
     /// The size of the storage in bytes. 0 for no limit.
     space: AtomicU64,
@@ -63,8 +63,8 @@ impl FaultInjector {
             let mut next = self.next.lock().unwrap();
             match &mut *next {
                 Some((0, fault)) => Some(*fault),
-                Some((left, _)) => {
-                    *left -= 1;
+                Some((remaining, _)) => {
+                    *remaining -= 1;
                     None
                 }
                 None => None,
@@ -73,7 +73,7 @@ impl FaultInjector {
         match fault {
             None => work.await,
             Some(Fault::Hangs) => std::future::pending().await,
-            Some(Fault::Fails) => Err(failure(io::Error::other(doing.to_owned()))),
+            Some(Fault::Fails) => Err(store_error(io::Error::other(doing.to_owned()))),
         }
     }
 
@@ -83,27 +83,27 @@ impl FaultInjector {
         bytes: usize,
     ) -> Result<(), Error> {
         let space = self.space.load(Ordering::Relaxed);
-        if space == 0 || size(store).await + bytes as u64 <= space {
+        if space == 0 || used_bytes(store).await + bytes as u64 <= space {
             return Ok(());
         }
-        let full = failure(io::Error::from(ErrorKind::StorageFull));
+        let full = store_error(io::Error::from(ErrorKind::StorageFull));
         Err(Error::storage("write".to_owned(), full))
     }
 }
 
-fn failure(error: io::Error) -> StoreError {
+fn store_error(error: io::Error) -> StoreError {
     StoreError::Generic {
         store: "model",
         source: Box::new(error),
     }
 }
 
-async fn size(store: &dyn ObjectStore) -> u64 {
+async fn used_bytes(store: &dyn ObjectStore) -> u64 {
     let files: Vec<_> = store.list(None).try_collect().await.unwrap();
     files.iter().map(|file| file.size).sum()
 }
 
-/// The clocks of one machine. All machines share the time that never jumps.
+/// One machine's clocks. All machines share the monotonic clock, but wall clocks may be skewed.
 #[derive(Debug)]
 struct ModelClock {
     elapsed_ms: Arc<AtomicU64>,
@@ -129,7 +129,7 @@ struct Model {
     client: Client,
     store: Arc<InMemory>,
     elapsed_ms: Arc<AtomicU64>,
-    /// The place as three machines see it, with a clock of each.
+    /// Three machines that share the repository, each with its own clock.
     machines: Vec<(Repository, Arc<ModelClock>)>,
     /// The current contents, and their history since the last complete backup started.
     now: ModelSnapshot,
@@ -140,10 +140,13 @@ struct Model {
 
 impl Model {
     fn new(seed: u64) -> Model {
-        let (store, key) = (Arc::new(InMemory::new()), Key::generate());
-        let (elapsed_ms, cluster) = (Arc::new(AtomicU64::new(0)), Cluster::start(1));
+        let store = Arc::new(InMemory::new());
+        let key = Key::generate();
+        let elapsed_ms = Arc::new(AtomicU64::new(0));
+        let cluster = Cluster::start(1);
         let faults = Arc::<FaultInjector>::default();
-        let machine = |_| {
+        let mut machines = Vec::new();
+        for _ in 0..3 {
             let clock = Arc::new(ModelClock {
                 elapsed_ms: Arc::clone(&elapsed_ms),
                 ahead_ms: AtomicU64::new(0),
@@ -152,13 +155,13 @@ impl Model {
                 .with_clock(clock.clone())
                 .with_timeout(Duration::from_millis(5));
             repository.faults = Arc::clone(&faults);
-            (repository, clock)
-        };
+            machines.push((repository, clock));
+        }
         Model {
             random: ChaCha8Rng::seed_from_u64(seed),
             client: cluster.client(),
             _cluster: cluster,
-            machines: (0..3).map(machine).collect(),
+            machines,
             store,
             elapsed_ms,
             now: ModelSnapshot::new(),
@@ -167,12 +170,12 @@ impl Model {
         }
     }
 
-    fn pass(&self, ms: u64) {
+    fn advance_time(&self, ms: u64) {
         self.elapsed_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    /// Sets a clock right, or wrong by up to 50 days.
-    fn jump(&mut self) {
+    /// Corrects a random machine's wall clock, or skews it by up to 50 days.
+    fn jump_clock(&mut self) {
         let ahead = self
             .random
             .random_range(0..100 * DAY_MS)
@@ -197,8 +200,8 @@ impl Model {
         }
     }
 
-    /// Leaves a file that looks like one of a backup.
-    async fn intrude(&mut self) {
+    /// Adds a foreign file that is named like a backup file.
+    async fn add_foreign_file(&mut self) {
         let mut files: Vec<_> = self.store.list(None).try_collect().await.unwrap();
         files.sort_by(|a, b| a.location.cmp(&b.location));
         let folder = [COMPLETE, UNFINISHED, DELETED, DATA][self.random.random_range(0..4)];
@@ -210,7 +213,7 @@ impl Model {
         let content = match (self.random.random_range(0..3), files.is_empty()) {
             (0, _) | (_, true) => Vec::new(),
             (1, _) => vec![7; 100],
-            // A manifest or other file at a place where it does not belong.
+            // A copy of a valid file, under the wrong path.
             (_, false) => {
                 let from = &files[self.random.random_range(0..files.len())].location;
                 self.store
@@ -245,7 +248,7 @@ impl Model {
         repository.faults.set(None);
         match created {
             Ok(created) => {
-                self.note(&created.manifest, created.is_continued);
+                self.record_expected(&created.manifest, created.is_continued);
                 Some(created)
             }
             Err(error) => {
@@ -257,15 +260,15 @@ impl Model {
                     .expected
                     .contains_key(&(latest.number, latest.started_ms))
                 {
-                    self.note(&latest, true);
+                    self.record_expected(&latest, true);
                 }
                 None
             }
         }
     }
 
-    /// Notes what a backup must have.
-    fn note(&mut self, backup: &Manifest, may_be_continued: bool) {
+    /// Records the contents that a backup is allowed to have.
+    fn record_expected(&mut self, backup: &Manifest, may_be_continued: bool) {
         let mut expected = vec![self.now.clone()];
         if may_be_continued {
             expected.append(&mut self.before);
@@ -292,30 +295,41 @@ impl Model {
         }
         if options.at_once {
             let (backups, files) = self.files().await;
-            let needed = backups.all.iter().flat_map(Manifest::files);
-            let needed: BTreeSet<&str> = needed.map(|file| &*file.path).collect();
+            let needed: BTreeSet<&str> = backups
+                .all
+                .iter()
+                .flat_map(Manifest::files)
+                .map(|file| &*file.path)
+                .collect();
             let Some(last) = backups.all.last().map(|latest| latest.number) else {
                 return;
             };
-            let is_useless = |path: &&String| {
+            let unneeded = files.iter().find(|path| {
                 let name = path.split('/').nth(3).unwrap();
                 let number: u64 = name.split('-').next().unwrap().parse().unwrap();
-                number <= last && !needed.contains(&***path)
-            };
-            assert_eq!(files.iter().find(is_useless), None, "its space is not free");
+                number <= last && !needed.contains(path.as_str())
+            });
+            assert_eq!(unneeded, None, "its space is not free");
         }
     }
 
     async fn files(&self) -> (BackupCatalog, Vec<String>) {
         let (repository, _) = &self.machines[0];
-        let files = repository.list(DATA).await.unwrap().into_iter();
-        let files = files.map(|file| file.location.to_string()).collect();
+        let files = repository
+            .list(DATA)
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|file| file.location.to_string())
+            .collect();
         (BackupCatalog::load(repository).await.unwrap(), files)
     }
 
     async fn read(&self, backup: &Manifest) -> ModelSnapshot {
         let (repository, _) = &self.machines[0];
-        let mut keys = backup.merged(repository, true).only(|bucket| bucket == "b");
+        let mut keys = backup
+            .merge_reader(repository, true)
+            .retain_buckets(|bucket| bucket == "b");
         let mut found = ModelSnapshot::new();
         while let Some(key) = keys.next(|bucket| bucket == "b").await.unwrap() {
             let Some(BackupPayload::Values(values)) = key.content else {
@@ -328,7 +342,7 @@ impl Model {
         found
     }
 
-    /// Reads all backups, and compares them with what they must have.
+    /// Reads all backups, and compares them with the model.
     async fn check(&mut self) {
         let (backups, _) = self.files().await;
         let order = |backup: &Manifest| (backup.number, backup.started_ms);
@@ -348,8 +362,9 @@ impl Model {
         let latest = backups.latest(None).first().map(|latest| order(latest));
         assert_eq!(latest, known.last().copied());
         let at = START_MS + self.random.random_range(0..20 * DAY_MS);
-        let at_most = known.iter().filter(|(_, time)| *time <= at);
-        let at_most = at_most
+        let at_most = known
+            .iter()
+            .filter(|(_, time)| *time <= at)
             .max_by_key(|(number, time)| (*time, *number))
             .copied();
         let chosen = backups.latest(Some(at)).first().map(|latest| order(latest));
@@ -359,7 +374,7 @@ impl Model {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn random_backups_follow_simple_rules() {
+async fn random_operations_match_the_model() {
     for seed in 0..60 {
         println!("seed {seed}");
         let mut model = Model::new(seed);
@@ -369,22 +384,22 @@ async fn random_backups_follow_simple_rules() {
                 0..4 => model.write().await,
                 4..7 => _ = model.create(machine).await,
                 7 => model.prune(machine).await,
-                8 => model.jump(),
-                9 => model.intrude().await,
+                8 => model.jump_clock(),
+                9 => model.add_foreign_file().await,
                 10 => {
                     let hours = model.random.random_range(1..30);
-                    model.pass(hours * HOUR_MS);
+                    model.advance_time(hours * HOUR_MS);
                 }
                 _ => model.check().await,
             }
-            model.pass(1);
+            model.advance_time(1);
         }
         model.check().await;
     }
 }
 
-/// How long it may take until there is a backup, after one is due and all faults are over: the
-/// staggered schedules of two nodes, an interrupted backup, and the pauses after failures.
+/// The maximum delay of a due backup once all faults have ended. It covers the staggered schedules
+/// of two nodes, an interrupted backup, and the backoff after failures.
 const LATE_MS: u64 = 20 * 60_000;
 
 #[tokio::test]
@@ -397,23 +412,22 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
         let schedule = || Schedule::new(interval, Some("5h,2d".parse().unwrap()));
         let mut schedules = [schedule(), schedule(), schedule()];
         let cluster = model.client.layout().cluster().to_string();
-        // When each node looks again.
-        let mut looks = [0_u64; 3];
-        let (mut fine_since, mut made) = (0, Vec::new());
-        while made.len() < 40 {
-            let (node, now) = (0..3)
-                .map(|n| (n, looks[n]))
-                .min_by_key(|(_, at)| *at)
-                .unwrap();
+        // The time of each node's next poll.
+        let mut next_polls = [0_u64; 3];
+        let mut last_fault = 0;
+        let mut backup_times = Vec::new();
+        while backup_times.len() < 40 {
+            let node = (0..3).min_by_key(|&node| next_polls[node]).unwrap();
+            let now = next_polls[node];
             model.elapsed_ms.store(now, Ordering::Relaxed);
-            let last = made.last().copied().unwrap_or(0);
-            let late = now.saturating_sub(last.max(fine_since));
+            let last = backup_times.last().copied().unwrap_or(0);
+            let late = now.saturating_sub(last.max(last_fault));
             assert!(late <= HOUR_MS + LATE_MS, "{now}: no backup since {last}");
             let trouble = model.random.random_range(0..400);
             match trouble {
-                0 => model.jump(),
-                1 => model.intrude().await,
-                // Somebody deletes everything.
+                0 => model.jump_clock(),
+                1 => model.add_foreign_file().await,
+                // Someone empties the repository.
                 2 => {
                     let files: Vec<_> = model.store.list(None).try_collect().await.unwrap();
                     for file in files {
@@ -432,25 +446,25 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
             let pause = match next {
                 ScheduleDecision::Wait(pause) | ScheduleDecision::InProgress(pause) => pause,
                 ScheduleDecision::Start => {
-                    let fault = model.random.random_range(0..3) == 0;
-                    let fault = fault.then(|| (model.random.random_range(0..9), Fault::Hangs));
+                    let has_fault = model.random.random_range(0..3) == 0;
+                    let fault = has_fault.then(|| (model.random.random_range(0..9), Fault::Hangs));
                     repository.faults.set(fault);
                     let options = CreateOptions::default();
                     let created = schedule.back_up(&model.client, repository, options).await;
                     repository.faults.set(None);
                     match created {
-                        Ok(_) => made.push(now),
-                        Err(Error::Timeout { .. }) => fine_since = now,
+                        Ok(_) => backup_times.push(now),
+                        Err(Error::Timeout { .. }) => last_fault = now,
                         Err(error) => panic!("{error}"),
                     }
                     Duration::from_secs(300)
                 }
             };
             let pause = pause.min(Duration::from_secs(300)).as_millis() as u64;
-            looks[node] = now + pause.max(1);
+            next_polls[node] = now + pause.max(1);
         }
-        // Nodes whose clocks are wrong do not make a backup at every look.
-        let took = *made.last().unwrap();
+        // Clock skew must not cause a backup on every poll.
+        let took = *backup_times.last().unwrap();
         assert!(took > 20 * HOUR_MS, "40 backups in {} h", took / HOUR_MS);
     }
 }
@@ -468,21 +482,22 @@ async fn old_backups_make_room_for_new_ones() {
             ..CreateOptions::default()
         };
         let created = create(&model.client, &repository, options, &Progress::default()).await;
-        model.note(&created.unwrap().manifest, false);
-        model.pass(HOUR_MS);
+        model.record_expected(&created.unwrap().manifest, false);
+        model.advance_time(HOUR_MS);
     }
-    let used = size(&*model.store).await;
+    let used = used_bytes(&*model.store).await;
     repository.faults.space.store(used, Ordering::Relaxed);
     for _ in 0..20 {
         model.write().await;
     }
-    let (options, rule) = (CreateOptions::default(), "2h".parse().unwrap());
+    let options = CreateOptions::default();
+    let rule = "2h".parse().unwrap();
     let full = create(&model.client, &repository, options, &Progress::default()).await;
     assert!(full.is_err_and(|error| error.is_full()));
     let mut schedule = Schedule::new(Duration::from_secs(3600), Some(rule));
     let created = schedule.back_up(&model.client, &repository, options).await;
-    model.note(&created.unwrap().manifest, false);
-    assert!(size(&*model.store).await < used / 2);
+    model.record_expected(&created.unwrap().manifest, false);
+    assert!(used_bytes(&*model.store).await < used / 2);
     let (backups, _) = model.files().await;
     assert_eq!(model.read(backups.latest(None)[0]).await, model.now);
 }

@@ -19,13 +19,13 @@ const FIRST_PAGE_KEYS: u32 = 64;
 pub struct ScanEntry {
     /// The key.
     pub key: String,
-    /// A hash of the writes whose values the content shows.
+    /// A hash of the writes that produced the content.
     pub version: u64,
     /// The key's contents.
     pub content: BackupPayload,
 }
 
-/// The pages of a listing with values.
+/// Iterates over the pages of a listing that includes values.
 #[derive(Clone, Debug)]
 pub struct Paginator {
     list: ListRequest,
@@ -33,7 +33,7 @@ pub struct Paginator {
 }
 
 impl Paginator {
-    /// The pages of this listing. Its limit and whether it asks for values do not matter.
+    /// Creates a paginator for `list`, overriding its `limit` and `values` fields.
     #[must_use]
     pub fn new(list: ListRequest) -> Paginator {
         let list = ListRequest {
@@ -47,36 +47,37 @@ impl Paginator {
         }
     }
 
-    /// Reads the next page, with retries. `None` after the last one. `timeout` is for each attempt.
+    /// Reads the next page, with retries. Returns `None` after the last page. `timeout` applies per
+    /// attempt.
     ///
     /// # Errors
-    /// If the cluster fails. Another call continues where this one failed.
+    /// If the request keeps failing. The next call retries the same page.
     pub async fn next(
         &mut self,
         client: &Client,
         timeout: Option<Duration>,
     ) -> Result<Option<Vec<ScanEntry>>, Error> {
-        let Some(list) = self.list() else {
+        let Some(list) = self.next_request() else {
             return Ok(None);
         };
         let mut retries = RetryState::default();
         loop {
-            match request(client, list.clone(), timeout).await? {
-                Ok(page) => return self.take(page).map(Some),
+            match request_page(client, list.clone(), timeout).await? {
+                Ok(page) => return self.consume_page(page).map(Some),
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) => return Err(Error::cluster("failed to read values")(error)),
             }
         }
     }
 
-    /// The request for the next page. `None` after the last one.
-    pub(crate) fn list(&self) -> Option<&ListRequest> {
+    /// Returns the request for the next page, or `None` after the last page.
+    pub(crate) fn next_request(&self) -> Option<&ListRequest> {
         (!self.is_ended).then_some(&self.list)
     }
 
-    /// Takes the keys out of a page. Adapts the limit to the size of the values, so that the next
+    /// Decodes a page and advances past it. Adapts the limit to the value size, so that the next
     /// page fits into one response.
-    pub(crate) fn take(&mut self, page: Listing) -> Result<Vec<ScanEntry>, Error> {
+    pub(crate) fn consume_page(&mut self, page: Listing) -> Result<Vec<ScanEntry>, Error> {
         let bytes: usize = page.contents.iter().map(|content| content.bytes()).sum();
         let size = bytes / page.contents.len().max(1) + 1;
         let bytes_max = match self.list.bytes_max {
@@ -84,20 +85,24 @@ impl Paginator {
             bytes => LIST_VALUE_BYTES_MAX.min(bytes as usize),
         };
         let limit = u32::try_from(bytes_max / size).unwrap_or(u32::MAX);
-        let keys = page.keys.into_iter().zip(page.versions).zip(page.contents);
-        let keys = keys.map(
-            |((key, version), content)| match BackupPayload::listed(content) {
-                Some(content) => Ok(ScanEntry {
-                    key,
-                    version,
-                    content,
-                }),
-                None => Err(Error::Rejected(format!(
-                    "received a corrupt value for key '{key}'"
-                ))),
-            },
-        );
-        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        let keys = page
+            .keys
+            .into_iter()
+            .zip(page.versions)
+            .zip(page.contents)
+            .map(
+                |((key, version), content)| match BackupPayload::from_listing(content) {
+                    Some(content) => Ok(ScanEntry {
+                        key,
+                        version,
+                        content,
+                    }),
+                    None => Err(Error::Rejected(format!(
+                        "received a corrupt value for key '{key}'"
+                    ))),
+                },
+            )
+            .collect::<Result<Vec<_>, _>>()?;
         self.list.limit = limit.clamp(1, LIST_KEYS_MAX);
         self.is_ended = page.next.is_none();
         self.list.after = page.next;
@@ -105,8 +110,8 @@ impl Paginator {
     }
 }
 
-/// Asks for a page of a listing. The inner error is that of the client, and may be temporary.
-pub(crate) async fn request(
+/// Requests one page of a listing. The inner error comes from the client, and may be transient.
+pub(crate) async fn request_page(
     client: &Client,
     list: ListRequest,
     timeout: Option<Duration>,

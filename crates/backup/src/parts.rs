@@ -50,11 +50,11 @@ pub(crate) fn split_crdt(value: &Value) -> Vec<Value> {
 
 #[derive(Default)]
 struct Splitter<'a> {
-    /// The fields that lead to the visited value.
+    /// The path of map fields to the value being visited.
     path: Vec<&'a Field>,
     finished: Vec<Value>,
     current: Option<Value>,
-    /// Upper bounds on the names and bytes in `current`.
+    /// Upper bounds on the number of field and element names, and of bytes, in `current`.
     names: usize,
     bytes: usize,
 }

@@ -13,7 +13,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The number of keys that are done.
+    /// Returns the number of keys processed so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
@@ -25,7 +25,7 @@ impl Progress {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The approximate number of keys in all. `None` if it is unknown.
+    /// Returns the estimated total number of keys, if known.
     #[must_use]
     pub fn keys_expected(&self) -> Option<u64> {
         // There may be more keys now than in the previous backup.
@@ -43,7 +43,7 @@ impl Progress {
         self.remarks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn expect(&self, keys: u64) {
+    pub(crate) fn set_keys_expected(&self, keys: u64) {
         self.keys_expected.store(keys, Ordering::Relaxed);
     }
 
@@ -67,7 +67,7 @@ impl<'a> Remarks<'a> {
         }
     }
 
-    /// Ignores duplicates, because the buckets of a keyspace share some remarks.
+    /// Adds a remark unless it is a duplicate, which happens when buckets share a keyspace.
     pub(crate) fn push(&mut self, remark: String) {
         if !self.all.contains(&remark) {
             self.progress.remarks().push(remark.clone());

@@ -11,14 +11,15 @@ use crate::repository::Repository;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// How long the files of a deleted backup stay, because a restore may be reading them.
+/// The grace period for a deleted backup's files, which a restore may still be reading.
 const DELETED_KEPT_MS: u64 = DAY_MS;
 
-/// Which backups to keep, such as `24h,7d,4w`: all of the last 24 hours that have any, and the last
-/// one of each of the last 7 days and 4 weeks that have any. The latest backup is always kept.
+/// Which backups to keep. For example, `24h,7d,4w` keeps every backup from the last 24 hours that
+/// have backups, and the newest backup from each of the last 7 such days and 4 such weeks. The
+/// latest backup is always kept.
 ///
-/// The rule counts hours, days and weeks with backups, and never asks how long ago they were. So a
-/// clock that is wrong costs at most the place of one hour, day or week.
+/// The policy counts periods that contain a backup, regardless of their age. A backup with a wrong
+/// timestamp therefore displaces at most one hour, day or week.
 ///
 /// Partial backups never displace a complete one, or the latest copy of a bucket that they lack.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,18 +29,7 @@ impl std::str::FromStr for RetentionPolicy {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let part = |part: &str| {
-            let part = part.trim();
-            let unit = match part.chars().last()? {
-                'h' => HOUR_MS,
-                'd' => DAY_MS,
-                'w' => 7 * DAY_MS,
-                _ => return None,
-            };
-            let count = part[..part.len() - 1].parse().ok()?;
-            (count > 0).then_some((count, unit))
-        };
-        let parts: Option<Vec<_>> = text.split(',').map(part).collect();
+        let parts: Option<Vec<_>> = text.split(',').map(parse_period).collect();
         parts.map(RetentionPolicy).ok_or_else(|| {
             format!(
                 "invalid retention policy '{text}': expected hourly, daily and weekly counts, \
@@ -49,19 +39,38 @@ impl std::str::FromStr for RetentionPolicy {
     }
 }
 
+/// Parses a term such as `7d` into the number of periods and their length in milliseconds.
+fn parse_period(term: &str) -> Option<(usize, u64)> {
+    let term = term.trim();
+    let unit = match term.chars().last()? {
+        'h' => HOUR_MS,
+        'd' => DAY_MS,
+        'w' => 7 * DAY_MS,
+        _ => return None,
+    };
+    let count = term[..term.len() - 1].parse().ok()?;
+    (count > 0).then_some((count, unit))
+}
+
 impl RetentionPolicy {
-    /// Which backups of one cluster to keep. The latest backup is the first one.
+    /// Returns whether to keep each of one cluster's backups, which are sorted newest first.
     fn kept_backups(&self, backups: &[&Manifest]) -> Vec<bool> {
-        let mut kept = self.kept(&Vec::from_iter(backups.iter().map(|b| b.started_ms)));
+        let all_times: Vec<_> = backups.iter().map(|backup| backup.started_ms).collect();
+        let mut kept = self.kept_times(&all_times);
         // Complete backups are kept as if there were no partial ones.
-        let complete = Vec::from_iter((0..backups.len()).filter(|at| !backups[*at].is_partial()));
-        let times = Vec::from_iter(complete.iter().map(|at| backups[*at].started_ms));
-        for (at, is_kept) in complete.into_iter().zip(self.kept(&times)) {
-            kept[at] = is_kept;
+        let complete: Vec<_> = (0..backups.len())
+            .filter(|index| !backups[*index].is_partial())
+            .collect();
+        let times: Vec<_> = complete
+            .iter()
+            .map(|index| backups[*index].started_ms)
+            .collect();
+        for (index, is_kept) in complete.into_iter().zip(self.kept_times(&times)) {
+            kept[index] = is_kept;
         }
         let remaining = backups.iter().zip(&kept).filter(|(_, is_kept)| **is_kept);
-        let missing = remaining.flat_map(|(backup, _)| &backup.missing);
-        let mut missing: BTreeSet<&String> = missing.collect();
+        let mut missing: BTreeSet<&String> =
+            remaining.flat_map(|(backup, _)| &backup.missing).collect();
         for (backup, is_kept) in backups.iter().zip(&mut kept) {
             for bucket in &backup.buckets {
                 *is_kept |= missing.remove(&bucket.name);
@@ -70,8 +79,8 @@ impl RetentionPolicy {
         kept
     }
 
-    /// Which backups to keep, given their times. The latest backup is the first one.
-    fn kept(&self, times: &[u64]) -> Vec<bool> {
+    /// Returns whether to keep each backup, given the start times in order of newest backup first.
+    fn kept_times(&self, times: &[u64]) -> Vec<bool> {
         let mut kept = vec![false; times.len()];
         if let Some(latest) = kept.first_mut() {
             *latest = true;
@@ -90,15 +99,16 @@ impl RetentionPolicy {
     }
 }
 
-/// Selects the backups to delete.
+/// Options for [`prune`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PruneOptions<'a> {
-    /// The cluster whose backups are deleted. `None` for all clusters at this place, one by one.
+    /// The cluster whose backups are pruned. `None` prunes each cluster in the repository
+    /// separately.
     pub cluster: Option<&'a str>,
-    /// Whether to delete the files of deleted backups at once, to get their space back. Otherwise
-    /// they stay for a day, because a restore may be reading them.
+    /// Whether to delete the files of pruned backups immediately. Otherwise they are retained for a
+    /// day, because a restore may be reading them.
     pub at_once: bool,
-    /// Whether to change nothing, and only say what would be deleted.
+    /// Whether to only report what would be deleted.
     pub dry_run: bool,
 }
 
@@ -107,26 +117,26 @@ pub struct PruneOptions<'a> {
 pub struct PruneSummary {
     /// The backups that were deleted.
     pub backups: Vec<Manifest>,
-    /// The paths of files that look like manifests and are none. They stay, but the data of their
-    /// backups does not, because it cannot be decrypted without the manifest.
+    /// The paths of files that are named like manifests but cannot be decoded. These files are
+    /// retained. Their backups' data is deleted, because it cannot be decrypted without a manifest.
     pub unreadable: Vec<String>,
     /// The number of backups that are left.
     pub kept: usize,
-    /// The number of files that were deleted, because no backup needs them.
+    /// The number of unreferenced files that were deleted.
     pub files: u64,
-    /// Their size in bytes.
+    /// The total size of the deleted files, in bytes.
     pub bytes: u64,
 }
 
-/// Deletes the backups that a rule does not keep, and the files that no backup needs any more. With
-/// [`PruneOptions::at_once`], this needs no space.
+/// Deletes the backups that the retention policy does not keep, and all unreferenced files. With
+/// [`PruneOptions::at_once`], this works even if the storage is full.
 ///
 /// # Errors
-/// If the storage fails. With [`Error::UnsupportedVersion`], nothing was deleted, because it is
-/// unknown which files the backups of a later version need.
+/// If the storage fails. After [`Error::UnsupportedVersion`], nothing was deleted, because this
+/// version cannot tell which files a newer backup needs.
 pub async fn prune(
     repository: &Repository,
-    rule: &RetentionPolicy,
+    policy: &RetentionPolicy,
     options: PruneOptions<'_>,
 ) -> Result<PruneSummary, Error> {
     // A backup first writes its unfinished manifest, then its files, and then its complete
@@ -136,29 +146,28 @@ pub async fn prune(
     let BackupCatalog { all, damaged } = BackupCatalog::load(repository).await?;
     let mut clusters: BTreeMap<&str, Vec<&Manifest>> = BTreeMap::new();
     for backup in all.iter().rev() {
-        let of_cluster = clusters.entry(&backup.cluster).or_default();
-        of_cluster.push(backup);
+        clusters.entry(&backup.cluster).or_default().push(backup);
     }
     clusters.retain(|name, _| options.cluster.is_none_or(|cluster| cluster == *name));
     let mut pruned = PruneSummary {
         unreadable: damaged,
         ..PruneSummary::default()
     };
-    // The beginnings of the paths of files that are needed.
+    // The paths of the data files that must be retained.
     let mut needed: BTreeSet<String> = BTreeSet::new();
     let mut outdated = Vec::new();
-    let latest = |cluster: &str| Some(clusters.get(cluster)?.first()?.number);
-    let mut under_way = Vec::new();
+    let latest_number = |cluster: &str| Some(clusters.get(cluster)?.first()?.number);
+    let mut in_progress = Vec::new();
     for saved in unfinished {
         if let Err(error @ Error::UnsupportedVersion { .. }) =
             Manifest::load(repository, &saved.path).await
         {
             return Err(error);
         }
-        match latest(&saved.cluster) {
-            // No node continues it, because there is a later backup.
-            Some(latest) if saved.number <= latest => outdated.push(saved.path),
-            _ => under_way.push(format!(
+        match latest_number(&saved.cluster) {
+            // A later backup exists, so no node will resume this one.
+            Some(number) if saved.number <= number => outdated.push(saved.path),
+            _ => in_progress.push(format!(
                 "{}/{}/{}-",
                 repository.path(DATA),
                 saved.cluster,
@@ -167,7 +176,7 @@ pub async fn prune(
         }
     }
     for saved in list_manifests(repository, DELETED).await? {
-        if latest(&saved.cluster).is_none() {
+        if latest_number(&saved.cluster).is_none() {
             continue;
         }
         match Manifest::load(repository, &saved.path).await {
@@ -178,9 +187,9 @@ pub async fn prune(
             Err(error) => return Err(error),
         }
     }
-    // Nothing was deleted until here, so that a backup of a later version keeps all of its files.
+    // Deletion starts only here, after the format of every manifest has been checked.
     for backups in clusters.values() {
-        for (backup, is_kept) in backups.iter().zip(rule.kept_backups(backups)) {
+        for (backup, is_kept) in backups.iter().zip(policy.kept_backups(backups)) {
             if is_kept {
                 pruned.kept += 1;
                 needed.extend(backup.files().map(|file| file.path.clone()));
@@ -204,9 +213,10 @@ pub async fn prune(
     for file in data {
         let path = file.location.to_string();
         let cluster = path.split('/').nth(2).unwrap_or_default();
-        let is_needed = needed.contains(&path) || under_way.iter().any(|u| path.starts_with(u));
-        // Without a readable backup of the cluster, it is unknown what is needed.
-        if is_needed || latest(cluster).is_none() {
+        let is_needed =
+            needed.contains(&path) || in_progress.iter().any(|prefix| path.starts_with(prefix));
+        // Without a readable backup of the cluster, there is no way to tell which files are needed.
+        if is_needed || latest_number(cluster).is_none() {
             continue;
         }
         pruned.files += 1;
@@ -215,14 +225,16 @@ pub async fn prune(
             repository.delete(&path).await?;
         }
     }
-    for path in outdated.iter().filter(|_| !options.dry_run) {
-        repository.delete(path).await?;
+    if !options.dry_run {
+        for path in &outdated {
+            repository.delete(path).await?;
+        }
     }
     Ok(pruned)
 }
 
-/// Whether a backup was deleted less than a day ago. If its time is in the future, a clock was
-/// wrong, so the difference counts.
+/// Whether a backup was deleted less than a day ago. Uses the absolute difference, because a wrong
+/// clock may have put the deletion time in the future.
 fn is_recent(repository: &Repository, deleted: &Manifest) -> bool {
     repository.now_ms().abs_diff(deleted.saved_ms) < DELETED_KEPT_MS
 }
@@ -234,12 +246,16 @@ mod tests {
     const DAY: u64 = DAY_MS;
     const HOUR: u64 = HOUR_MS;
 
-    /// The times that a rule keeps. They are given in the order of the backups.
+    /// Returns the backup times that a policy keeps. `times` is in backup order.
     fn kept(rule: &str, times: &[u64]) -> Vec<u64> {
         let latest_first: Vec<u64> = times.iter().rev().copied().collect();
-        let kept = rule.parse::<RetentionPolicy>().unwrap().kept(&latest_first);
-        let kept = latest_first.into_iter().zip(kept).rev();
-        kept.filter_map(|(time, is_kept)| is_kept.then_some(time))
+        let policy: RetentionPolicy = rule.parse().unwrap();
+        let kept = policy.kept_times(&latest_first);
+        latest_first
+            .into_iter()
+            .zip(kept)
+            .rev()
+            .filter_map(|(time, is_kept)| is_kept.then_some(time))
             .collect()
     }
 

@@ -6,15 +6,15 @@ use quorate_protocol::LIST_VALUE_BYTES_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// A larger burst delays the requests of clients. At the default rate, a burst has 256 KiB.
+/// Keeps bursts small, so that they do not delay client requests: 256 KiB at the default rate.
 const BURSTS_PER_SECOND: u64 = 32;
 
-/// A limit in bytes per second, for any number of tasks together.
+/// A limit in bytes per second, shared by any number of tasks.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     /// `None` for no limit.
     bytes_per_second: Option<u64>,
-    /// When everything that was spent so far is paid for.
+    /// The time at which the bytes transferred so far are back within the limit.
     paid_at: Mutex<Instant>,
 }
 
@@ -26,13 +26,13 @@ impl RateLimit {
         }
     }
 
-    /// How many bytes one request should move.
+    /// Returns the number of bytes that one request should transfer.
     pub(crate) fn burst_bytes(&self) -> u32 {
         let bytes = self.bytes_per_second.unwrap_or(u64::MAX) / BURSTS_PER_SECOND;
         bytes.clamp(1, LIST_VALUE_BYTES_MAX as u64) as u32
     }
 
-    /// Waits until the bytes that were moved before are within the limit, and then counts these.
+    /// Waits until earlier transfers are within the limit, and then charges `bytes` against it.
     pub(crate) async fn spend(&self, bytes: u64) {
         let Some(rate) = self.bytes_per_second else {
             return;

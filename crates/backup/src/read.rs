@@ -16,20 +16,19 @@ use tokio::sync::mpsc::Sender;
 
 use crate::error::Error;
 use crate::file::Change;
-use crate::pages::{Paginator, ScanEntry, request};
+use crate::pages::{Paginator, request_page};
 use crate::rate_limit::RateLimit;
 use crate::retries::RetryState;
 use crate::write::BackupPayload;
 
-/// A bucket with fewer keys is read as a whole, because a request for each partition would cost
-/// more.
+/// A bucket with fewer keys is listed in one request, which is cheaper than one per partition.
 const SMALL_BUCKET_KEYS: u32 = 512;
-/// The number of keys that are read one by one at the same time.
+/// The maximum number of concurrent single-key reads.
 const GETS_IN_FLIGHT: usize = 8;
-/// The size at which the values of changed keys are passed on.
+/// Changed values are batched up to this size before they are sent to the writer.
 const FORWARDED_BYTES: usize = LIST_VALUE_BYTES_MAX;
 
-/// A key of the previous backup.
+/// A key and its version, from the previous backup or a listing.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyVersion {
     pub(crate) partition: u16,
@@ -40,7 +39,7 @@ pub(crate) struct KeyVersion {
 /// The backup action for a key.
 #[derive(Clone, Debug)]
 pub(crate) enum KeyUpdate {
-    /// The previous backup has it.
+    /// The previous backup has the current version.
     Unchanged,
     Changed(Change),
 }
@@ -67,8 +66,9 @@ pub(crate) struct ClusterReader {
 }
 
 impl ClusterReader {
-    /// A majority of the replicas in each region must respond. So the backup has every write that
-    /// was acknowledged before it began, even one with a local quorum in another region.
+    /// Returns read options that require a majority of replicas in each region. The backup then
+    /// includes every write acknowledged before it started, even one with a local quorum in another
+    /// region.
     fn options(&self) -> Options {
         let r = if self.lacks_region.load(Ordering::Relaxed) {
             Quorum::Local
@@ -83,28 +83,29 @@ impl ClusterReader {
         }
     }
 
-    /// Whether a failed read could lower the quorum of all later ones. It needs all its attempts.
-    pub(crate) fn may_give_up_region(&self) -> bool {
+    /// Whether a failed read could lower the quorum of all later reads. Such a read must get its
+    /// full number of attempts.
+    pub(crate) fn may_skip_regions(&self) -> bool {
         self.layout.regions().count() > 1 && !self.lacks_region.load(Ordering::Relaxed)
     }
 
     /// Whether to continue without unreachable regions. `r` is the quorum that was missed.
     fn continue_without_region(&self, error: &ClientError, r: Option<Quorum>) -> bool {
         let has_regions = self.layout.regions().count() > 1;
-        let gives_up = has_regions && r == Some(Quorum::Each) && is_unreachable(error);
-        self.lacks_region.fetch_or(gives_up, Ordering::Relaxed);
-        gives_up
+        let skips_regions = has_regions && r == Some(Quorum::Each) && is_unreachable(error);
+        self.lacks_region.fetch_or(skips_regions, Ordering::Relaxed);
+        skips_regions
     }
 
-    async fn page(&self, list: &ListRequest) -> Result<Listing, Error> {
+    async fn read_page(&self, list: &ListRequest) -> Result<Listing, Error> {
         let mut retries = RetryState::new(self.attempts);
         loop {
             let options = self.options();
-            let draft = ListRequest {
+            let request = ListRequest {
                 options,
                 ..list.clone()
             };
-            let error = match request(&self.client, draft, retries.read_timeout()).await? {
+            let error = match request_page(&self.client, request, retries.read_timeout()).await? {
                 Ok(listing) => return Ok(listing),
                 Err(error) => error,
             };
@@ -121,7 +122,7 @@ impl ClusterReader {
         }
     }
 
-    /// The current content of a key. `None` if it was deleted meanwhile.
+    /// Reads a key's current content. Returns `None` if the key was deleted after it was listed.
     async fn get(&self, bucket: &str, key: &str) -> Result<Option<BackupPayload>, Error> {
         let mut retries = RetryState::new(self.attempts);
         loop {
@@ -140,15 +141,15 @@ impl ClusterReader {
         }
     }
 
-    /// Lists a bucket with few keys. `None` if it has many, or if the listing times out, as it may
-    /// with large values on slow disks.
-    pub(crate) async fn small_bucket(
+    /// Lists a small bucket in one request. Returns `None` if the bucket has too many keys, or if
+    /// the listing times out, as it may with large values on slow disks.
+    pub(crate) async fn list_small_bucket(
         &self,
         bucket: &BucketDescription,
     ) -> Result<Option<Vec<KeyVersion>>, Error> {
         let grouping = KeyGrouping::new(&bucket.kind, bucket.group_by.as_deref());
-        let partition = |key: &str| {
-            let (bucket, key) = grouping.placed_by(&bucket.name, key);
+        let partition_of = |key: &str| {
+            let (bucket, key) = grouping.partition_key(&bucket.name, key);
             self.layout.partition_of(bucket, &key).0
         };
         let list = ListRequest {
@@ -157,12 +158,12 @@ impl ClusterReader {
             options: self.options(),
             ..ListRequest::default()
         };
-        let page = match request(&self.client, list.clone(), None).await? {
+        let page = match request_page(&self.client, list.clone(), None).await? {
             Ok(page) => page,
             Err(ClientError::QuorumTimeout { .. } | ClientError::TimedOut { .. }) => {
                 return Ok(None);
             }
-            Err(_) => self.page(&list).await?,
+            Err(_) => self.read_page(&list).await?,
         };
         if page.next.is_some() {
             return Ok(None);
@@ -170,32 +171,31 @@ impl ClusterReader {
         let keys = page.keys.into_iter().zip(page.versions);
         let mut found: Vec<KeyVersion> = keys
             .map(|(key, version)| KeyVersion {
-                partition: partition(&key),
+                partition: partition_of(&key),
                 key,
                 version,
             })
             .collect();
-        found.sort_by(|a, b| order(a).cmp(&order(b)));
+        found.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         Ok(Some(found))
     }
 
-    /// Sends the keys of a small bucket, compared with the previous backup.
-    pub(crate) async fn small(
+    /// Compares a small bucket with the previous backup, and sends the updates to `pages`.
+    pub(crate) async fn stream_small_bucket(
         self,
         bucket: String,
         known: Vec<KeyVersion>,
         found: Vec<KeyVersion>,
         pages: Sender<Result<Vec<KeyUpdate>, Error>>,
     ) {
-        let sent = self.compare(&bucket, known, found, &pages);
-        if let Err(error) = sent.await {
+        if let Err(error) = self.compare(&bucket, known, found, &pages).await {
             let _ = pages.send(Err(error)).await;
         }
     }
 
-    /// Reads a partition of a bucket, and sends its keys page by page. `known` has its keys in the
-    /// previous backup. Keys up to `after` are left out.
-    pub(crate) async fn partition(
+    /// Reads one partition of a bucket, starting after the key `after`, and sends the updates to
+    /// `pages`. `known` holds the partition's keys in the previous backup.
+    pub(crate) async fn stream_partition(
         self,
         bucket: String,
         partition: u16,
@@ -210,9 +210,9 @@ impl ClusterReader {
             ..ListRequest::default()
         };
         let sent = if known.is_empty() {
-            self.all_values(list, partition, &pages).await
+            self.send_all_values(list, partition, &pages).await
         } else {
-            self.changes(list, partition, known, &pages).await
+            self.send_changes(list, partition, known, &pages).await
         };
         if let Err(error) = sent {
             // If the receiver is gone, the backup has failed already.
@@ -220,8 +220,8 @@ impl ClusterReader {
         }
     }
 
-    /// Sends all keys of a partition that the previous backup does not have.
-    async fn all_values(
+    /// Sends every key and value of a partition that has no keys in the previous backup.
+    async fn send_all_values(
         &self,
         list: ListRequest,
         partition: u16,
@@ -229,22 +229,24 @@ impl ClusterReader {
     ) -> Result<(), Error> {
         let bytes_max = self.rate_limit.burst_bytes();
         let mut pages = Paginator::new(ListRequest { bytes_max, ..list });
-        while let Some(list) = pages.list() {
-            let page = pages.take(self.page(list).await?)?;
+        while let Some(list) = pages.next_request() {
+            let page = pages.consume_page(self.read_page(list).await?)?;
             let bytes = page
                 .iter()
                 .map(|listed| listed.content.bytes())
                 .sum::<usize>();
             self.rate_limit.spend(bytes as u64).await;
-            let changed = |listed: ScanEntry| {
-                KeyUpdate::Changed(Change {
-                    partition,
-                    key: listed.key,
-                    version: listed.version,
-                    content: Some(listed.content),
+            let items = page
+                .into_iter()
+                .map(|entry| {
+                    KeyUpdate::Changed(Change {
+                        partition,
+                        key: entry.key,
+                        version: entry.version,
+                        content: Some(entry.content),
+                    })
                 })
-            };
-            let items = page.into_iter().map(changed).collect();
+                .collect();
             if sender.send(Ok(items)).await.is_err() {
                 return Ok(());
             }
@@ -252,8 +254,8 @@ impl ClusterReader {
         Ok(())
     }
 
-    /// Sends the keys of a partition, compared with the previous backup.
-    async fn changes(
+    /// Compares a partition with the previous backup page by page, and sends the updates.
+    async fn send_changes(
         &self,
         mut list: ListRequest,
         partition: u16,
@@ -263,17 +265,19 @@ impl ClusterReader {
         list.limit = LIST_KEYS_MAX;
         let mut known = known.into_iter().peekable();
         loop {
-            let page = self.page(&list).await?;
+            let page = self.read_page(&list).await?;
             let keys = page.keys.into_iter().zip(page.versions);
-            let found = keys.map(|(key, version)| KeyVersion {
-                partition,
-                key,
-                version,
-            });
-            let found: Vec<KeyVersion> = found.collect();
-            let is_within = |known: &KeyVersion| page.next.as_ref().is_none_or(|n| known.key <= *n);
+            let found: Vec<KeyVersion> = keys
+                .map(|(key, version)| KeyVersion {
+                    partition,
+                    key,
+                    version,
+                })
+                .collect();
+            let is_in_page =
+                |known: &KeyVersion| page.next.as_ref().is_none_or(|last| known.key <= *last);
             let mut before = Vec::new();
-            while let Some(key) = known.next_if(is_within) {
+            while let Some(key) = known.next_if(is_in_page) {
                 before.push(key);
             }
             let bucket = list.bucket.clone();
@@ -285,8 +289,8 @@ impl ClusterReader {
         }
     }
 
-    /// Compares the keys of the previous backup with those that the cluster has now. Both are in
-    /// order. Reads the contents of the keys that were changed, and sends everything.
+    /// Compares the previous backup's keys with the cluster's current keys, both sorted. Reads the
+    /// contents of changed keys, and sends an update for each key.
     async fn compare(
         &self,
         bucket: &str,
@@ -294,14 +298,15 @@ impl ClusterReader {
         found: Vec<KeyVersion>,
         pages: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
-        let mut pairs = pairs(before, found).into_iter();
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut pairs = outer_join(before, found).into_iter();
         let mut reading = FuturesOrdered::new();
         loop {
             while reading.len() < GETS_IN_FLIGHT
                 && let Some((old, new)) = pairs.next()
             {
-                reading.push_back(self.item(bucket, old, new));
+                reading.push_back(self.key_update(bucket, old, new));
             }
             let Some(item) = reading.next().await else {
                 break;
@@ -320,24 +325,24 @@ impl ClusterReader {
     }
 
     /// Chooses the action for a key by comparing the previous backup with the cluster.
-    async fn item(
+    async fn key_update(
         &self,
         bucket: &str,
         old: Option<KeyVersion>,
         new: Option<KeyVersion>,
     ) -> Result<Option<KeyUpdate>, Error> {
         let Some(new) = new else {
-            return Ok(old.map(deleted));
+            return Ok(old.map(deletion));
         };
         if old.as_ref().is_some_and(|old| old.version == new.version) {
             return Ok(Some(KeyUpdate::Unchanged));
         }
         let had_all_regions = !self.lacks_region.load(Ordering::Relaxed);
         let Some(content) = self.get(bucket, &new.key).await? else {
-            return Ok(old.map(deleted));
+            return Ok(old.map(deletion));
         };
-        // If a region was lost since the listing, this content may be older than the version. With
-        // another version, the next backup reads the key again.
+        // If a region became unreachable after the listing, the content may be older than the
+        // listed version. Storing version 0 makes the next backup read the key again.
         let lost_region = had_all_regions && self.lacks_region.load(Ordering::Relaxed);
         self.rate_limit.spend(content.bytes() as u64).await;
         Ok(Some(KeyUpdate::Changed(Change {
@@ -368,28 +373,29 @@ impl Error {
     }
 }
 
-/// Pairs the keys of two lists, which are in order.
-fn pairs(
+/// Computes the full outer join of two sorted key lists.
+fn outer_join(
     before: Vec<KeyVersion>,
     found: Vec<KeyVersion>,
 ) -> Vec<(Option<KeyVersion>, Option<KeyVersion>)> {
-    let (mut before, mut found) = (before.into_iter().peekable(), found.into_iter().peekable());
+    let mut before = before.into_iter().peekable();
+    let mut found = found.into_iter().peekable();
     let mut pairs = Vec::new();
     loop {
-        let which = match (before.peek(), found.peek()) {
+        let ordering = match (before.peek(), found.peek()) {
             (None, None) => return pairs,
             (Some(_), None) => std::cmp::Ordering::Less,
             (None, Some(_)) => std::cmp::Ordering::Greater,
-            (Some(old), Some(new)) => order(old).cmp(&order(new)),
+            (Some(old), Some(new)) => sort_key(old).cmp(&sort_key(new)),
         };
-        let old = before.next_if(|_| which.is_le());
-        let new = found.next_if(|_| which.is_ge());
+        let old = before.next_if(|_| ordering.is_le());
+        let new = found.next_if(|_| ordering.is_ge());
         pairs.push((old, new));
     }
 }
 
-/// The item of a key that the cluster no longer has.
-fn deleted(known: KeyVersion) -> KeyUpdate {
+/// Returns the update for a key that was deleted since the previous backup.
+fn deletion(known: KeyVersion) -> KeyUpdate {
     KeyUpdate::Changed(Change {
         partition: known.partition,
         key: known.key,
@@ -398,7 +404,7 @@ fn deleted(known: KeyVersion) -> KeyUpdate {
     })
 }
 
-/// The place of a key in the order of its bucket.
-fn order(key: &KeyVersion) -> (u16, &str) {
+/// Returns a key's sort order within its bucket.
+fn sort_key(key: &KeyVersion) -> (u16, &str) {
     (key.partition, &key.key)
 }

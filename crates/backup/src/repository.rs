@@ -21,23 +21,22 @@ use crate::clock::{Clock, SystemClock};
 use crate::error::Error;
 use crate::key::{Key, SALT_BYTES, new_salt};
 
-/// How long the storage may take for one operation. Retries of object storage end earlier. This is
-/// for a network file system, which waits for ever if its server is gone.
+/// The timeout for one storage operation. Object storage clients give up earlier, so it mainly
+/// covers network file systems, which block forever if their server is down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The maximum number of files in a folder. A listing has no other end if the storage sends one
-/// without end.
+/// The maximum number of files in a folder. It bounds a listing that the storage never terminates.
 const FILES_MAX: usize = 2_000_000;
 
-/// The place where backups are stored, with the key that encrypts them.
+/// A backup location, and the key that encrypts its backups.
 ///
-/// Each key has a folder of its own. So backups with several keys can be at one place, and nobody
-/// deletes files that belong to another key.
+/// Each key has its own folder, so backups with different keys can share a location without
+/// deleting each other's files.
 #[derive(Clone)]
 pub struct Repository {
     store: Arc<dyn ObjectStore>,
     key: Key,
-    /// The folder of the key.
+    /// The folder for this key's backups, named after the key id.
     folder: String,
     clock: Arc<dyn Clock>,
     response_timeout: Duration,
@@ -52,51 +51,48 @@ impl fmt::Debug for Repository {
 }
 
 impl Repository {
-    /// Opens a directory, or a URL such as `s3://bucket/path`. The credentials for object storage
-    /// are in the environment, in the usual variables such as `AWS_ACCESS_KEY_ID`. A directory must
-    /// exist: if it did not, its file system may not be mounted.
+    /// Opens a directory, or a URL such as `s3://bucket/path`. Object storage credentials come from
+    /// the standard environment variables, such as `AWS_ACCESS_KEY_ID`. A directory must already
+    /// exist, because a missing one may indicate an unmounted file system.
     ///
     /// # Errors
     /// [`Error::Destination`].
     pub fn open(destination: &str, key: Key) -> Result<Repository, Error> {
-        let wrong = |reason: String| Error::Destination {
+        let invalid = |reason: String| Error::Destination {
             given: redact_location(destination),
             reason,
         };
         let store = match directory_of(destination) {
             None => {
-                let url = Url::parse(destination).map_err(|error| wrong(error.to_string()))?;
+                let url = Url::parse(destination).map_err(|error| invalid(error.to_string()))?;
                 // Only the first call in a process has an effect.
                 let _ = rustls::crypto::ring::default_provider().install_default();
-                // Other variables could be mistaken for settings, because some of these have short
-                // names such as `region`.
-                let is_setting = |name: &str| {
-                    let prefixes = ["AWS_", "GOOGLE_", "AZURE_"];
-                    prefixes.iter().any(|prefix| name.starts_with(prefix))
-                };
                 let endpoint = std::env::var("AWS_ENDPOINT_URL").unwrap_or_default();
                 let is_unsafe = url.scheme() == "s3" && endpoint.starts_with("http:");
                 if is_unsafe && std::env::var_os("AWS_ALLOW_HTTP").is_none() {
-                    return Err(wrong(format!(
+                    return Err(invalid(format!(
                         "AWS_ENDPOINT_URL {} is not encrypted; set AWS_ALLOW_HTTP=true to allow \
                          plain HTTP",
                         redact_location(&endpoint)
                     )));
                 }
-                let settings = std::env::vars().filter(|(name, _)| is_setting(name));
-                let settings = settings.map(|(name, value)| (name.to_lowercase(), value));
+                let settings = std::env::vars()
+                    .filter(|(name, _)| is_storage_variable(name))
+                    .map(|(name, value)| (name.to_lowercase(), value));
                 let (store, path) =
                     object_store::parse_url_opts(&url, settings).map_err(|error| {
-                        // The library quotes the URL.
+                        // The error message quotes the URL, which may contain secrets.
                         let redacted = redact_location(url.as_str());
-                        wrong(error.to_string().replace(url.as_str(), &redacted))
+                        invalid(error.to_string().replace(url.as_str(), &redacted))
                     })?;
                 Arc::new(PrefixStore::new(store, path)) as Arc<dyn ObjectStore>
             }
             Some(path) if !path.is_dir() => {
-                return Err(wrong("no such directory".to_owned()));
+                return Err(invalid("no such directory".to_owned()));
             }
-            Some(path) => Arc::new(directory(&path).map_err(|error| wrong(error.to_string()))?),
+            Some(path) => {
+                Arc::new(open_directory(&path).map_err(|error| invalid(error.to_string()))?)
+            }
         };
         Ok(Repository::new(store, key))
     }
@@ -113,13 +109,13 @@ impl Repository {
         }
     }
 
-    /// Uses other clocks than those of this machine.
+    /// Replaces the system clock.
     #[must_use]
     pub fn with_clock(self, clock: Arc<dyn Clock>) -> Repository {
         Repository { clock, ..self }
     }
 
-    /// Waits only this long for each response of the storage.
+    /// Sets the timeout for each storage operation.
     #[must_use]
     pub fn with_timeout(self, response_timeout: Duration) -> Repository {
         Repository {
@@ -140,29 +136,33 @@ impl Repository {
         &self.key
     }
 
-    /// The path of a folder for this key.
+    /// Returns the full path of `folder` under this key's folder.
     pub(crate) fn path(&self, folder: &str) -> String {
         format!("{}/{folder}", self.folder)
     }
 
-    /// Says what is at this place, if that has no backup with this key but other ones.
+    /// Returns a message if the location contains backups that were encrypted with a different key.
     ///
     /// # Errors
     /// If the storage fails.
     pub async fn others(&self) -> Result<Option<String>, Error> {
         let listed = self.store.list_with_delimiter(None);
-        let listed = self.within("list the backup location", listed).await?;
-        let is_key = |name: &str| {
-            let is_hex = name.bytes().all(|byte| byte.is_ascii_hexdigit());
-            name.len() == self.folder.len() && is_hex && *name != *self.folder
-        };
-        let mut folders = listed.common_prefixes.iter().filter_map(Path::filename);
-        let has_other_keys = folders.any(is_key);
+        let listed = self
+            .run_with_timeout("list the backup location", listed)
+            .await?;
+        let has_other_keys = listed
+            .common_prefixes
+            .iter()
+            .filter_map(Path::filename)
+            .any(|name| {
+                let is_hex = name.bytes().all(|byte| byte.is_ascii_hexdigit());
+                name.len() == self.folder.len() && is_hex && *name != *self.folder
+            });
         Ok(has_other_keys.then(|| "contains backups encrypted with a different key".to_owned()))
     }
 
-    /// Runs an operation of the storage, which must end in time.
-    async fn within<T>(
+    /// Runs a storage operation under the response timeout. `doing` describes it in errors.
+    async fn run_with_timeout<T>(
         &self,
         doing: &str,
         work: impl Future<Output = Result<T, StoreError>>,
@@ -181,9 +181,9 @@ impl Repository {
     pub(crate) async fn put(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
         #[cfg(test)]
         self.faults.check_space(&*self.store, content.len()).await?;
-        let place = Path::from(path);
-        let stored = self.store.put(&place, content.into());
-        self.within(&format!("write {path}"), stored)
+        let location = Path::from(path);
+        let stored = self.store.put(&location, content.into());
+        self.run_with_timeout(&format!("write {path}"), stored)
             .await
             .map(drop)
     }
@@ -196,7 +196,8 @@ impl Repository {
 
     /// Reads a part of an object. [`Error::Damaged`] if it does not exist or is too short.
     pub(crate) async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, Error> {
-        let (end, length) = (range.end, range.end - range.start);
+        let end = range.end;
+        let length = range.end - range.start;
         let options = GetOptions {
             range: Some(GetRange::Bounded(range)),
             ..GetOptions::default()
@@ -233,7 +234,7 @@ impl Repository {
             }
             Ok(Some(Bytes::from(read)))
         };
-        match self.within(&format!("read {path}"), read).await {
+        match self.run_with_timeout(&format!("read {path}"), read).await {
             Ok(read) => read.ok_or_else(|| damaged(path)),
             Err(Error::Storage {
                 source: StoreError::NotFound { .. },
@@ -243,12 +244,17 @@ impl Repository {
         }
     }
 
-    /// All objects in a folder of this key.
+    /// Lists all objects in one of this key's folders.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<ObjectMeta>, Error> {
         let folder = self.path(folder);
-        let listed = self.store.list(Some(&Path::from(&*folder)));
-        let listed = listed.take(FILES_MAX + 1).try_collect::<Vec<ObjectMeta>>();
-        let listed = self.within(&format!("list {folder}"), listed).await?;
+        let listed = self
+            .store
+            .list(Some(&Path::from(&*folder)))
+            .take(FILES_MAX + 1)
+            .try_collect::<Vec<ObjectMeta>>();
+        let listed = self
+            .run_with_timeout(&format!("list {folder}"), listed)
+            .await?;
         if listed.len() > FILES_MAX {
             Err(Error::Rejected(format!(
                 "too many files in {folder} (limit {FILES_MAX}); use a new backup location"
@@ -258,11 +264,14 @@ impl Repository {
         }
     }
 
-    /// Deletes an object. It need not exist.
+    /// Deletes an object, if it exists.
     pub(crate) async fn delete(&self, path: &str) -> Result<(), Error> {
-        let path_there = Path::from(path);
-        let deleted = self.store.delete(&path_there);
-        match self.within(&format!("delete {path}"), deleted).await {
+        let location = Path::from(path);
+        let deleted = self.store.delete(&location);
+        match self
+            .run_with_timeout(&format!("delete {path}"), deleted)
+            .await
+        {
             Err(Error::Storage {
                 source: StoreError::NotFound { .. },
                 ..
@@ -282,8 +291,9 @@ impl Repository {
     /// Reads an object that [`Repository::put_sealed`] has written.
     pub(crate) async fn get_sealed(&self, path: &str, bytes_max: u64) -> Result<Vec<u8>, Error> {
         let content = self.get(path, bytes_max).await?;
-        let opened = content.split_first_chunk::<SALT_BYTES>();
-        let opened = opened.and_then(|(salt, rest)| self.key.cipher(path, salt).open(0, rest));
+        let opened = content
+            .split_first_chunk::<SALT_BYTES>()
+            .and_then(|(salt, rest)| self.key.cipher(path, salt).open(0, rest));
         opened.ok_or_else(|| damaged(path))
     }
 }
@@ -294,7 +304,7 @@ pub(crate) fn damaged(path: &str) -> Error {
     }
 }
 
-/// The directory that a destination names. `None` for a URL of object storage.
+/// Returns the local directory of a backup location, or `None` for an object storage URL.
 #[must_use]
 pub fn directory_of(destination: &str) -> Option<PathBuf> {
     match Url::parse(destination) {
@@ -320,7 +330,15 @@ pub fn redact_location(location: &str) -> String {
     }
 }
 
-fn directory(path: &FilePath) -> Result<LocalFileSystem, object_store::Error> {
+/// Whether an environment variable configures object storage. Requiring a provider prefix keeps
+/// unrelated variables from matching short option names such as `region`.
+fn is_storage_variable(name: &str) -> bool {
+    ["AWS_", "GOOGLE_", "AZURE_"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+}
+
+fn open_directory(path: &FilePath) -> Result<LocalFileSystem, object_store::Error> {
     let directory = LocalFileSystem::new_with_prefix(path)?;
     Ok(directory.with_fsync(true).with_automatic_cleanup(true))
 }
@@ -331,7 +349,7 @@ mod tests {
 
     #[test]
     fn errors_omit_the_secrets_of_a_location() {
-        for (location, shown) in [
+        for (location, redacted) in [
             ("s3://id:hunter2/x@bucket/a", "'s3://***@bucket/a'"),
             ("ftp://id:hunter2 x@host/a", "'ftp://***@host/a'"),
             ("ftp://host/a?sig=hunter2", "'ftp://host/a?***'"),
@@ -339,7 +357,7 @@ mod tests {
             ("/no/such@directory", "'/no/such@directory'"),
         ] {
             let error = Repository::open(location, Key::generate()).unwrap_err();
-            assert!(error.to_string().contains(shown), "{error}");
+            assert!(error.to_string().contains(redacted), "{error}");
             assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_access::{ACCESS_KEY, AccessTable};
 use quorate_client::{Client, Quorum};
-use quorate_protocol::{CLUSTER_BUCKET, timestamp_text};
+use quorate_protocol::{CLUSTER_BUCKET, format_timestamp};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::error::Error;
@@ -19,12 +19,12 @@ use crate::target::RestoreTarget;
 use crate::verify::CorruptFile;
 use crate::write::BackupPayload;
 
-/// The maximum number of keys that are written at the same time.
+/// The maximum number of concurrent key writes.
 const IN_FLIGHT_MAX: usize = 1024;
-/// The maximum size of their values together, in bytes. A single larger value is written alone.
+/// The maximum total size of in-flight values, in bytes. A larger value is written on its own.
 const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
-/// How many rejected keys are named.
+/// The maximum number of rejected keys listed in the summary.
 const REJECTED_MAX: usize = 20;
 
 /// Restore options.
@@ -32,15 +32,15 @@ const REJECTED_MAX: usize = 20;
 pub struct RestoreOptions {
     /// The buckets to restore, and their new names. `None` for all, with the same names.
     pub buckets: Option<BTreeMap<String, String>>,
-    /// Whether an earlier restore was interrupted. Then the buckets may have keys, and keys that
-    /// have a value keep it. Missing siblings are added. Within 23 hours, counters, sets and maps
-    /// are still merged.
+    /// Whether to resume an interrupted restore. The buckets then need not be empty: existing
+    /// values are kept, and missing siblings are added. Counters, sets and maps are still merged
+    /// within 23 hours of the original start.
     pub continues: bool,
-    /// Whether to restore the credentials of clients, too. They come from the latest backup of the
-    /// cluster that has them, and are added to those that exist. If one of both says that a
-    /// credential was revoked, it stays revoked.
+    /// Whether to restore client credentials too. They are taken from the cluster's latest backup
+    /// that has them, and merged with the existing ones. A credential that is revoked on either
+    /// side remains revoked.
     pub credentials: bool,
-    /// How many bytes of values to write in a second. `None` for no limit.
+    /// The write rate limit, in value bytes per second. `None` for no limit.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -49,7 +49,7 @@ pub struct RestoreOptions {
 pub struct RestoreSummary {
     /// The number of keys that were written.
     pub keys: u64,
-    /// The number of keys that had a value already, and were left alone.
+    /// The number of keys that were skipped because they already had a value.
     pub present: u64,
     /// The number of keys whose values have expired since the backup.
     pub expired: u64,
@@ -57,19 +57,19 @@ pub struct RestoreSummary {
     pub lost: u64,
     /// The keys that could not be written or merged, with the reasons. At most `REJECTED_MAX`.
     pub rejected: Vec<String>,
-    /// The number of these keys.
+    /// The total number of rejected keys.
     pub rejected_count: u64,
-    /// The buckets of the backup that could not be restored, or only in part. Each has a text with
-    /// the reason and the remedy.
+    /// The buckets that could not be fully restored, each with the reason and a hint.
     pub left_out: BTreeMap<String, String>,
     /// The requested buckets that the backup lacks, because it is partial.
     pub missing: Vec<String>,
     /// The damaged files, with the buckets that they affect.
     pub damage: Vec<CorruptFile>,
-    /// Notices about bucket properties. [`Progress::take_remarks`] returns them as they arise.
+    /// Notices about bucket properties. [`Progress::take_remarks`] returns them while the restore
+    /// runs.
     pub remarks: Vec<String>,
-    /// When the backup began from which the credentials were restored, in milliseconds since the
-    /// Unix epoch. Credentials that were revoked later are valid again.
+    /// The start time of the backup that supplied the credentials, in milliseconds since the Unix
+    /// epoch. Credentials revoked after that time are valid again.
     pub credentials_ms: Option<u64>,
 }
 
@@ -113,13 +113,14 @@ struct RestoreCounters<'a> {
     restored: RestoreSummary,
     /// The number of keys that each bucket has received, by its name in the backup.
     received: BTreeMap<String, u64>,
-    /// The time of the backup, as `--at` takes it.
+    /// The backup's start time, formatted for `--at`.
     time: String,
     progress: &'a Progress,
 }
 
 impl RestoreCounters<'_> {
-    /// Counts a write, and returns its size. A failed write ends the restore of its bucket.
+    /// Counts a finished write, and returns its size. A failed write aborts the restore of its
+    /// bucket.
     fn count(&mut self, done: Result<WriteCompletion, JoinError>) -> usize {
         let done = done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         let restored = &mut self.restored;
@@ -145,16 +146,18 @@ impl RestoreCounters<'_> {
 
     /// Records the first error of a bucket that may already have some keys.
     fn fail(&mut self, target: &RestoreTarget, error: &Error) {
-        let (time, source) = (&self.time, &target.source);
-        let why = || {
-            let flags = bucket_flags(source, &target.name);
-            format!(
-                "{error} (the bucket may be partially restored); to resume, rerun with --at \
+        let time = &self.time;
+        let source = &target.source;
+        self.restored
+            .left_out
+            .entry(source.clone())
+            .or_insert_with(|| {
+                let flags = bucket_flags(source, &target.name);
+                format!(
+                    "{error} (the bucket may be partially restored); to resume, rerun with --at \
                  {time} {flags} --continue"
-            )
-        };
-        let left_out = &mut self.restored.left_out;
-        left_out.entry(source.clone()).or_insert_with(why);
+                )
+            });
     }
 
     fn has_failed(&self, bucket: &str) -> bool {
@@ -165,8 +168,9 @@ impl RestoreCounters<'_> {
 /// Writes a backup into a cluster, which may have any number of nodes. If a part of the backup is
 /// damaged, the rest is restored.
 ///
-/// A bucket [fails alone](Restored::left_out): if the cluster cannot create or write it, if it
-/// exists with another consistency, or if it has keys and no interrupted restore is continued.
+/// A bucket [fails](RestoreSummary::left_out) without affecting the others if the cluster cannot
+/// create or write it, if it exists with a different consistency, or if it already has keys and the
+/// restore is not being resumed.
 ///
 /// # Errors
 /// If the storage fails, or if a requested bucket did not exist at the time of the backup.
@@ -177,7 +181,7 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<RestoreSummary, Error> {
-    let names = names(manifest, options)?;
+    let names = target_names(manifest, options)?;
     let mut missing = manifest.missing.clone();
     missing
         .retain(|name| names.contains_key(name) || (options.credentials && name == CLUSTER_BUCKET));
@@ -185,8 +189,9 @@ pub async fn restore(
         missing,
         ..RestoreSummary::default()
     };
-    let (mut targets, now_ms) = (BTreeMap::new(), repository.now_ms());
-    let time = timestamp_text(manifest.started_ms);
+    let mut targets = BTreeMap::new();
+    let now_ms = repository.now_ms();
+    let time = format_timestamp(manifest.started_ms);
     let mut remarks = Remarks::new(progress);
     for bucket in &manifest.buckets {
         let Some(name) = names.get(&bucket.name) else {
@@ -205,17 +210,18 @@ pub async fn restore(
         {
             Ok(target) => _ = targets.insert(bucket.name.clone(), Arc::new(target)),
             Err(error) => {
-                let (source, mut why) = (&bucket.name, error.to_string());
+                let source = &bucket.name;
+                let mut reason = error.to_string();
                 if matches!(error, Error::Cluster { .. }) {
                     let flags = bucket_flags(source, name);
                     let resume = if options.continues { " --continue" } else { "" };
-                    why = format!("{why}; retry with --at {time} {flags}{resume}");
+                    reason = format!("{reason}; retry with --at {time} {flags}{resume}");
                 }
-                restored.left_out.insert(source.clone(), why);
+                restored.left_out.insert(source.clone(), reason);
             }
         }
     }
-    progress.expect(targets.values().map(|target| target.keys).sum());
+    progress.set_keys_expected(targets.values().map(|target| target.keys).sum());
     let mut tally = RestoreCounters {
         restored,
         received: BTreeMap::new(),
@@ -224,7 +230,9 @@ pub async fn restore(
     };
     let rate_limit = RateLimit::new(options.bytes_per_second);
     let is_wanted = |bucket: &str| targets.contains_key(bucket);
-    let mut keys = manifest.merged(repository, true).only(is_wanted);
+    let mut keys = manifest
+        .merge_reader(repository, true)
+        .retain_buckets(is_wanted);
     let mut writing: JoinSet<WriteCompletion> = JoinSet::new();
     let mut bytes_in_flight = 0;
     while let Some(found) = keys.next(|b| is_wanted(b) && !tally.has_failed(b)).await? {
@@ -243,9 +251,11 @@ pub async fn restore(
         rate_limit.spend(bytes as u64).await;
         bytes_in_flight += bytes;
         let target = Arc::clone(&targets[&found.at.bucket]);
-        let (client, clock) = (client.clone(), repository.shared_clock());
-        let (key, continues) = (found.at.key, options.continues);
-        // A task of its own starts now, and not only when this function waits for it.
+        let client = client.clone();
+        let clock = repository.shared_clock();
+        let key = found.at.key;
+        let continues = options.continues;
+        // Spawning starts the write immediately, whereas a plain future would wait to be polled.
         writing.spawn(async move {
             let outcome = KeyRestore::new(client, &target, key, continues)
                 .run(&*clock, content)
@@ -263,18 +273,18 @@ pub async fn restore(
     while let Some(done) = writing.join_next().await {
         tally.count(done);
     }
-    tally.restored.damage = keys.damaged.iter().map(CorruptFile::of).collect();
+    tally.restored.damage = keys.damaged.iter().map(CorruptFile::new).collect();
     let ended_ms = repository.now_ms();
-    // Credentials come before the markers are deleted, so that a failure can be continued.
+    // Restore credentials before deleting the markers, so that a failure here can be resumed.
     if options.credentials {
         match restore_credentials(client, repository, manifest).await {
             Ok(began_ms) => tally.restored.credentials_ms = Some(began_ms),
             Err(error) => {
-                let why = error.to_string();
+                let reason = error.to_string();
                 tally
                     .restored
                     .left_out
-                    .insert(CLUSTER_BUCKET.to_owned(), why);
+                    .insert(CLUSTER_BUCKET.to_owned(), reason);
             }
         }
     }
@@ -293,7 +303,7 @@ pub async fn restore(
                  not merged if they already existed"
             ));
         }
-        // An incomplete restore keeps its markers, so that it can be continued after a repair.
+        // An incomplete restore keeps its markers, so that it can be resumed after a repair.
         if is_complete && let Err(error) = crdts.end(client).await {
             let error =
                 Error::cluster(format!("failed to finish restoring bucket '{name}'"))(error);
@@ -304,22 +314,29 @@ pub async fn restore(
     Ok(tally.restored)
 }
 
-/// The buckets to restore, with their names in the cluster. They include the missing ones.
-fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<String, String>, Error> {
-    let has: BTreeSet<&str> = manifest.buckets.iter().map(|b| &*b.name).collect();
-    let mut existed = has.clone();
+/// Maps each bucket to restore to its name in the cluster. Includes the buckets that a partial
+/// backup lacks.
+fn target_names(
+    manifest: &Manifest,
+    options: &RestoreOptions,
+) -> Result<BTreeMap<String, String>, Error> {
+    let backed_up: BTreeSet<&str> = manifest.buckets.iter().map(|b| &*b.name).collect();
+    let mut existed = backed_up.clone();
     existed.extend(manifest.missing.iter().map(String::as_str));
     let names: BTreeMap<String, String> = match &options.buckets {
         Some(buckets) => buckets.clone(),
-        None => {
-            let own = existed.iter().filter(|name| **name != CLUSTER_BUCKET);
-            own.map(|name| ((*name).to_owned(), (*name).to_owned()))
-                .collect()
-        }
+        None => existed
+            .iter()
+            .filter(|name| **name != CLUSTER_BUCKET)
+            .map(|name| ((*name).to_owned(), (*name).to_owned()))
+            .collect(),
     };
     if let Some(unknown) = names.keys().find(|name| !existed.contains(&***name)) {
-        let known = has.iter().filter(|name| **name != CLUSTER_BUCKET);
-        let known: Vec<&str> = known.copied().collect();
+        let known: Vec<&str> = backed_up
+            .iter()
+            .filter(|name| **name != CLUSTER_BUCKET)
+            .copied()
+            .collect();
         return Err(Error::NotFound(format!(
             "bucket '{unknown}' not found in the backup (available: {})",
             known.join(", ")
@@ -328,25 +345,25 @@ fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<Strin
     Ok(names)
 }
 
-/// Adds the credentials of the latest backup that could read them to those of the cluster. It may
-/// be later than the backup with the values, and then it knows of more revocations. Returns when it
-/// began. Fails if it has no credentials.
+/// Merges the credentials from the latest backup that has them into the cluster's. That backup may
+/// be newer than the one being restored, and then includes more revocations. Returns its start
+/// time, or fails if it has no credentials.
 async fn restore_credentials(
     client: &Client,
     repository: &Repository,
     manifest: &Manifest,
 ) -> Result<u64, Error> {
-    let has_them = |backup: &Manifest| backup.has_bucket(CLUSTER_BUCKET);
-    let latest = Manifest::latest_where(repository, &manifest.cluster, has_them).await?;
-    let latest = latest.as_ref().unwrap_or(manifest);
-    if !has_them(latest) {
+    let has_credentials = |backup: &Manifest| backup.has_bucket(CLUSTER_BUCKET);
+    let found = Manifest::latest_where(repository, &manifest.cluster, has_credentials).await?;
+    let latest = found.as_ref().unwrap_or(manifest);
+    if !has_credentials(latest) {
         return Err(Error::NotFound(
             "no credentials found in any backup".to_owned(),
         ));
     }
     let mut keys = latest
-        .merged(repository, true)
-        .only(|bucket| bucket == CLUSTER_BUCKET);
+        .merge_reader(repository, true)
+        .retain_buckets(|bucket| bucket == CLUSTER_BUCKET);
     let mut saved = None;
     while let Some(found) = keys.next(|bucket| bucket == CLUSTER_BUCKET).await? {
         if found.at.key == ACCESS_KEY {
@@ -360,11 +377,10 @@ async fn restore_credentials(
         return Err(Error::NotFound(format!(
             "no credentials found in the backup of {} (cluster {}); check the source with \
              `quorate backup list`",
-            timestamp_text(latest.started_ms),
+            format_timestamp(latest.started_ms),
             latest.cluster
         )));
     };
-    let invalid = |why: String| Error::Rejected(format!("failed to restore credentials: {why}"));
     let client = client.for_commands();
     let bucket = client.bucket(CLUSTER_BUCKET);
     let mut retries = RetryState::default();
@@ -381,12 +397,19 @@ async fn restore_credentials(
             for encoded in saved.chain(present) {
                 match AccessTable::decode(&encoded) {
                     Ok(version) => table.merge(version),
-                    Err(why) => return Ok(Err(invalid(why))),
+                    Err(reason) => {
+                        let message = format!("failed to restore credentials: {reason}");
+                        return Ok(Err(Error::Rejected(message)));
+                    }
                 }
             }
-            let put = bucket.put(ACCESS_KEY, table.encode());
-            let put = put.content_type("application/json").pw(Quorum::Local);
-            put.if_unchanged(context).await.map(|_| Ok(()))
+            bucket
+                .put(ACCESS_KEY, table.encode())
+                .content_type("application/json")
+                .pw(Quorum::Local)
+                .if_unchanged(context)
+                .await
+                .map(|_| Ok(()))
         };
         match written.await {
             Ok(written) => return written.map(|()| latest.started_ms),

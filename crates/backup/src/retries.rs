@@ -6,24 +6,25 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, Error, RejectionKind};
 use quorate_protocol::{Backoff, BucketAction, BucketKind};
 
-/// How often a request is tried before it counts as failed. The pauses add up to about half a
-/// minute, which is longer than a node needs to restart.
+/// The maximum number of attempts per request. The backoff adds up to about 30 seconds, which
+/// outlasts a node restart.
 pub(crate) const ATTEMPTS_MAX: u32 = 20;
-/// How often a write is retried after "bucket not found". Its node may not have learned of the
-/// bucket's creation yet.
+/// The maximum number of retries after "bucket not found", which a node reports until it learns of
+/// a new bucket.
 const NOT_FOUND_RETRIES_MAX: u32 = 4;
 const BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 
 /// The request timeout for large values, whose records may have over 100 MiB.
 pub(crate) const LARGE_VALUE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A request logs why it is retried once it has taken this long.
+/// Retries are logged once a request has taken this long.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 
-/// The process logs at most one reason in this time, because many requests run concurrently.
+/// The minimum interval between retry log messages per process, because many requests run
+/// concurrently.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The retries of one request in a run that must not end because a node does.
+/// The retry state of one request in a long operation that must survive node failures.
 #[derive(Debug)]
 pub struct RetryState {
     attempts_left: u32,
@@ -39,7 +40,7 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Allows this many attempts.
+    /// Creates a state that allows up to `attempts` attempts.
     pub(crate) fn new(attempts: u32) -> RetryState {
         RetryState {
             attempts_left: attempts.max(1),
@@ -49,17 +50,16 @@ impl RetryState {
         }
     }
 
-    /// The timeout for the next read of values, or `None` for the client's. A read that timed out
-    /// may be large, so it gets more time. It does so only once, because a node may hang instead.
+    /// Returns the timeout for the next read, or `None` for the client's default. A read that timed
+    /// out may be large, so it gets a longer timeout, but only once, because the node may be hung.
     pub(crate) fn read_timeout(&self) -> Option<Duration> {
         (self.timeouts == 1).then_some(LARGE_VALUE_TIMEOUT)
     }
 
-    /// Whether to retry a request after this error. If so, this function has already waited for the
-    /// pause. For writes of keys, use [`RetryState::wait_to_write`].
+    /// Returns whether to retry after `error`, and if so, first sleeps for the backoff. For key
+    /// writes, use [`RetryState::wait_to_write`].
     ///
-    /// It also allows a retry if another client has changed the key since it was read, because each
-    /// attempt reads the key again.
+    /// A failed condition is retried too, because each attempt reads the key again.
     pub async fn wait(&mut self, error: &Error) -> bool {
         let is_outdated = error.rejection() == Some(RejectionKind::ConditionFailed);
         if matches!(error, Error::TimedOut { .. } | Error::QuorumTimeout { .. }) {
@@ -78,8 +78,8 @@ impl RetryState {
 
     /// Like [`RetryState::wait`], for a write with a context to a key of this bucket.
     ///
-    /// After an unknown outcome, it allows a retry only in a bucket of kind multi-value. There, a
-    /// delayed duplicate can at most add a sibling. In other kinds, it could undo a later write.
+    /// After an unknown outcome, retries only in a multi-value bucket, where a delayed duplicate
+    /// can at most add a sibling. In other kinds of bucket, it could undo a later write.
     pub async fn wait_to_write(&mut self, error: &Error, client: &Client, bucket: &str) -> bool {
         if error.rejection() == Some(RejectionKind::NotFound)
             && self.retries < NOT_FOUND_RETRIES_MAX
@@ -91,8 +91,8 @@ impl RetryState {
             return self.wait(error).await;
         }
         while self.wait(error).await {
-            if let Ok(shown) = client.bucket(bucket).manage(BucketAction::Show).await {
-                return shown.kind == BucketKind::MultiValue.name();
+            if let Ok(description) = client.bucket(bucket).manage(BucketAction::Show).await {
+                return description.kind == BucketKind::MultiValue.name();
             }
         }
         false
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_read_gets_more_time_once() {
+    async fn timed_out_read_gets_a_longer_timeout_once() {
         let cluster = Cluster::start(1);
         cluster.pause(1);
         let client = cluster.client().with_timeout(Duration::from_millis(50));

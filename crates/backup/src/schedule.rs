@@ -1,14 +1,14 @@
 //! The backup scheduler: decides when a node makes the next backup.
 //!
-//! The nodes need no consensus. Each polls the repository, and begins a backup if the latest is old
-//! and no other is under way. A backup counts only if the node can decrypt its manifest. Its age
-//! comes from the wall clock only when the node sees the first one. From then on, the node measures
-//! itself how long ago new backups appeared, so wrong clocks do not matter.
+//! The nodes need no consensus. Each polls the repository, and starts a backup if the latest one is
+//! too old and none is in progress. Only manifests that the node can decrypt count. The wall clock
+//! determines only the age of the first backup that a node sees. After that, the node uses its
+//! monotonic clock to measure when new backups appear, so clock skew does not matter.
 
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::timestamp_text;
+use quorate_protocol::format_timestamp;
 
 use crate::create::{CreateOptions, CreateSummary, create};
 use crate::error::Error;
@@ -17,16 +17,14 @@ use crate::progress::Progress;
 use crate::prune::{PruneOptions, RetentionPolicy, prune};
 use crate::repository::Repository;
 
-/// A backup that has made no progress for this long was interrupted. Another node then continues
-/// it.
+/// A backup without progress for this long is considered interrupted, and another node resumes it.
 const INTERRUPTED_AFTER: Duration = Duration::from_secs(180);
 
-/// The clocks of two nodes may differ by this much. A backup with a later time was made by a node
-/// whose clock was wrong.
-const CLOCKS_DIFFER_MS: u64 = 60_000;
+/// The tolerated clock skew between nodes. A backup dated further in the future triggers a warning.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// How long a node reports that the latest backup is gone.
-const REPORTS_FOR: Duration = Duration::from_secs(24 * 3600);
+/// How long a node keeps warning after the latest backup has disappeared.
+const MISSING_WARNING_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 /// The pauses after consecutive partial backups. After the last one, the normal interval applies
 /// until a backup is complete, because a bucket may fail permanently and each retry scans all keys.
@@ -36,36 +34,37 @@ const RETRY_PAUSES: [Duration; 3] = [
     Duration::from_secs(1_200),
 ];
 
-/// How many missing buckets a warning names.
+/// The maximum number of missing buckets listed in a warning.
 const NAMED_MAX: usize = 5;
 
-/// When a node makes backups, and what it remembers about them.
+/// A node's backup schedule, and what it last observed in the repository.
 #[derive(Debug)]
 pub struct Schedule {
-    /// The time from the beginning of one backup to that of the next.
+    /// The time between the starts of consecutive backups.
     interval: Duration,
     /// Which backups to keep. `None` for all.
     keep: Option<RetentionPolicy>,
-    /// The result of the last check. `None` before the first.
+    /// The result of the last poll. `None` before the first.
     seen: Option<LatestBackup>,
-    /// The unfinished backup, by the time of its last progress, and since when it has been so.
+    /// The unfinished backup's last save time, and the monotonic time when this node first saw that
+    /// value.
     under_way: Option<(u64, Duration)>,
-    /// The backup that is gone although it was the latest, and when this was noticed.
+    /// If the latest backup has disappeared: its timestamp, and when this node noticed.
     gone: Option<(String, Duration)>,
     /// The warning from the last prune.
     about_old: Option<String>,
 }
 
-/// The latest backup at the time of a look.
+/// The latest backup as of the most recent poll.
 #[derive(Debug)]
 struct LatestBackup {
-    /// Its number and time. `None` if there was none.
+    /// The backup's number and start time. `None` if there was no backup.
     backup: Option<(u64, u64)>,
-    /// The buckets that it lacks.
+    /// The buckets that the backup lacks.
     missing: Vec<String>,
-    /// If it is partial, the number of the first in this series of partial backups.
+    /// For a partial backup, the number of the first of the consecutive partial backups.
     first_partial: Option<u64>,
-    /// When it began, by the clock that never jumps. It may have begun before that clock.
+    /// The backup's age at the monotonic time `aged_at`. Its start may precede that clock's origin.
     age: Duration,
     aged_at: Duration,
     looked_at: Duration,
@@ -76,10 +75,10 @@ struct LatestBackup {
 pub enum ScheduleDecision {
     /// The next backup is due after this time.
     Wait(Duration),
-    /// A backup is due, but one is under way. If that makes no progress, this node continues it
-    /// after this time.
+    /// A backup is due, but one is already in progress. If it stalls, this node resumes it after
+    /// the given time.
     InProgress(Duration),
-    /// It makes a backup.
+    /// Start a backup now.
     Start,
 }
 
@@ -97,7 +96,8 @@ impl Schedule {
         }
     }
 
-    /// How long ago the latest backup began. `None` if there is none, or before the first look.
+    /// Returns the time since the latest backup started. `None` if there is none, or before the
+    /// first poll.
     #[must_use]
     pub fn age(&self, repository: &Repository) -> Option<Duration> {
         let seen = self.seen.as_ref().filter(|seen| seen.backup.is_some())?;
@@ -110,8 +110,8 @@ impl Schedule {
         self.seen.as_ref().map_or(&[], |seen| &seen.missing)
     }
 
-    /// Looks at the backups of a cluster, and decides what to do. `stagger` is how much later than
-    /// the first node this one begins.
+    /// Checks the cluster's backups in the repository, and decides what to do. `stagger` is this
+    /// node's delay relative to the first node.
     ///
     /// # Errors
     /// If the storage fails.
@@ -123,7 +123,7 @@ impl Schedule {
     ) -> Result<ScheduleDecision, Error> {
         let latest = Manifest::latest(repository, cluster).await?;
         let now = repository.shared_clock().elapsed();
-        self.see(repository, latest.as_ref());
+        self.observe_latest(repository, latest.as_ref());
         let age = self
             .seen
             .as_ref()
@@ -150,8 +150,8 @@ impl Schedule {
         })
     }
 
-    /// The age at which the latest backup is retried. `None` if it is complete, or if no retries
-    /// are left. The retries of all nodes count.
+    /// Returns the age at which a partial backup is retried. `None` if the backup is complete or
+    /// the retries, counted across all nodes, are exhausted.
     fn retry_age(&self, latest: &Manifest) -> Option<Duration> {
         let first_partial = self.seen.as_ref()?.first_partial?;
         let retries = usize::try_from(latest.number.checked_sub(first_partial)?).ok()?;
@@ -159,13 +159,12 @@ impl Schedule {
         Some(Duration::from_millis(took_ms) + *RETRY_PAUSES.get(retries)?)
     }
 
-    /// Remembers the latest backup.
-    fn see(&mut self, repository: &Repository, latest: Option<&Manifest>) {
-        let (clock, backup) = (
-            repository.shared_clock(),
-            latest.map(|latest| (latest.number, latest.started_ms)),
-        );
-        let (now, now_ms) = (clock.elapsed(), clock.now_ms());
+    /// Records the latest backup, and estimates its age.
+    fn observe_latest(&mut self, repository: &Repository, latest: Option<&Manifest>) {
+        let clock = repository.shared_clock();
+        let backup = latest.map(|latest| (latest.number, latest.started_ms));
+        let now = clock.elapsed();
+        let now_ms = clock.now_ms();
         if let Some(seen) = self.seen.as_mut().filter(|seen| seen.backup == backup) {
             seen.looked_at = now;
             return;
@@ -175,18 +174,19 @@ impl Schedule {
         if let Some((number, started_ms)) = known
             && backup.is_none_or(|(latest, _)| latest < number)
         {
-            self.gone = Some((timestamp_text(started_ms), now));
+            self.gone = Some((format_timestamp(started_ms), now));
         }
         let first_partial = before.as_ref().and_then(|before| before.first_partial);
         let partial = latest.filter(|latest| latest.is_partial());
         let age = match latest {
-            // One is due.
+            // Without any backup, one is due immediately.
             None => self.interval,
             Some(latest) => {
-                let by_clock = now_ms.checked_sub(latest.started_ms);
-                let by_clock = by_clock.map(Duration::from_millis);
+                let by_clock = now_ms
+                    .checked_sub(latest.started_ms)
+                    .map(Duration::from_millis);
                 match before {
-                    // The time is wrong, so make one.
+                    // A start time in the future means that a clock is wrong, so a backup is due.
                     None => by_clock.unwrap_or(self.interval),
                     Some(before) => {
                         let took = latest.finished_ms.saturating_sub(latest.started_ms);
@@ -206,8 +206,8 @@ impl Schedule {
         });
     }
 
-    /// Makes a backup, and deletes old ones. If the storage has no space left, deletes the old ones
-    /// first, and tries again.
+    /// Creates a backup, and then prunes old ones. If the storage is full, prunes first and
+    /// retries.
     ///
     /// # Errors
     /// As [`create`].
@@ -218,7 +218,7 @@ impl Schedule {
         options: CreateOptions,
     ) -> Result<CreateSummary, Error> {
         let cluster = client.layout().cluster().to_string();
-        let old = PruneOptions {
+        let prune_options = PruneOptions {
             cluster: Some(&cluster),
             ..PruneOptions::default()
         };
@@ -229,15 +229,15 @@ impl Schedule {
         {
             let at_once = PruneOptions {
                 at_once: true,
-                ..old
+                ..prune_options
             };
             prune(repository, rule, at_once).await?;
             created = create(client, repository, options, &progress).await;
         }
         let created = created?;
-        self.see(repository, Some(&created.manifest));
+        self.observe_latest(repository, Some(&created.manifest));
         if let Some(rule) = &self.keep {
-            self.about_old = match prune(repository, rule, old).await {
+            self.about_old = match prune(repository, rule, prune_options).await {
                 Ok(pruned) => pruned.unreadable.first().map(|path| {
                     format!(
                         "invalid backup manifest {path}: corrupt or unrecognized file; inspect \
@@ -250,19 +250,22 @@ impl Schedule {
         Ok(created)
     }
 
-    /// Backup problems that do not prevent new backups.
+    /// Returns a warning about problems that do not prevent new backups.
     #[must_use]
     pub fn warning(&self, repository: &Repository) -> Option<String> {
-        let warnings = [self.partial_warning(), self.repository_warning(repository)];
-        let warnings = warnings.into_iter().flatten();
+        let warnings = [self.partial_warning(), self.repository_warning(repository)]
+            .into_iter()
+            .flatten();
         warnings.reduce(|first, second| format!("{first}; {second}"))
     }
 
     fn partial_warning(&self) -> Option<String> {
         let missing = self.missing_buckets();
-        let named = missing.iter().take(NAMED_MAX);
-        let named = named.map(|name| format!("'{name}'"));
-        let named = named.reduce(|all, name| format!("{all}, {name}"))?;
+        let named = missing
+            .iter()
+            .take(NAMED_MAX)
+            .map(|name| format!("'{name}'"))
+            .reduce(|all, name| format!("{all}, {name}"))?;
         let more = match missing.len().saturating_sub(NAMED_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -275,8 +278,9 @@ impl Schedule {
 
     fn repository_warning(&self, repository: &Repository) -> Option<String> {
         let clock = repository.shared_clock();
-        let is_recent = |(_, since): &&(String, Duration)| clock.elapsed() - *since < REPORTS_FOR;
-        if let Some((time, _)) = self.gone.as_ref().filter(is_recent) {
+        if let Some((time, since)) = &self.gone
+            && clock.elapsed() - *since < MISSING_WARNING_DURATION
+        {
             return Some(format!(
                 "latest backup ({time}) is missing; check for external deletion or an unmounted \
                  file system"
@@ -284,8 +288,8 @@ impl Schedule {
         }
         let latest = self.seen.as_ref().and_then(|seen| seen.backup);
         match latest {
-            Some((_, started_ms)) if started_ms > clock.now_ms() + CLOCKS_DIFFER_MS => {
-                let time = timestamp_text(started_ms);
+            Some((_, started_ms)) if started_ms > clock.now_ms() + CLOCK_SKEW_MS_MAX => {
+                let time = format_timestamp(started_ms);
                 Some(format!(
                     "latest backup timestamp {time} is in the future; check for clock skew"
                 ))

@@ -4,7 +4,7 @@
 //! id does not: the first backup stores it in the system bucket, and each manifest repeats it.
 
 use quorate_client::{Client, Error as ClientError, Quorum};
-use quorate_protocol::{CLUSTER_BUCKET, timestamp_text};
+use quorate_protocol::{CLUSTER_BUCKET, format_timestamp};
 
 use crate::error::Error;
 use crate::manifest::Manifest;
@@ -39,7 +39,7 @@ pub(crate) async fn series_id(
             return Err(Error::Rejected(format!(
                 "backup series mismatch: the cluster was emptied or lost data after the backup \
                  of {}; restore that backup into a new cluster, or use another backup location",
-                timestamp_text(latest.started_ms)
+                format_timestamp(latest.started_ms)
             )));
         }
         return Ok(Some(id.clone()));
@@ -57,8 +57,8 @@ pub(crate) async fn series_id(
     }
 }
 
-/// One replica proves that the id exists, so backups continue in an outage. Only a quorum in each
-/// region proves its absence.
+/// Whether the cluster stores the series id. One replica suffices to prove that it does, so backups
+/// continue during an outage. Proving its absence takes a quorum in each region.
 async fn has_id(client: &Client, id: &str, attempts: u32) -> Result<bool, ClientError> {
     let contains_id = |ids: Vec<String>| ids.iter().any(|stored| stored == id);
     let mut retries = RetryState::new(attempts);

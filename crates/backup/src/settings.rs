@@ -76,7 +76,9 @@ pub(crate) fn overlap_warning(
     let current = properties_of(bucket);
     let before = ReplicaCounts::new(saved, saved_machines)?;
     let after = ReplicaCounts::new(&current, &machines_per_region(layout))?;
-    let is_lost = |old: &[usize], new: &[usize]| overlap(saved, old) && !overlap(&current, new);
+    let is_lost = |old: &[usize], new: &[usize]| {
+        quorums_overlap(saved, old) && !quorums_overlap(&current, new)
+    };
     let (replicas, condition) = if is_lost(&before.actual, &after.actual) {
         (after.actual, "")
     } else if is_lost(&before.full, &after.full) {
@@ -96,7 +98,7 @@ pub(crate) fn overlap_warning(
 
 /// The number of replicas in each region of a bucket.
 struct ReplicaCounts {
-    /// With the machines that the regions have.
+    /// With the current number of machines per region.
     actual: Vec<usize>,
     /// With at least `n` machines per region.
     full: Vec<usize>,
@@ -122,7 +124,7 @@ impl ReplicaCounts {
 }
 
 /// Whether any read quorum among these properties overlaps with any write quorum.
-fn overlap(properties: &[(String, String)], replicas: &[usize]) -> bool {
+fn quorums_overlap(properties: &[(String, String)], replicas: &[usize]) -> bool {
     let quorum = |name: &str| property(properties, name)?.parse::<Quorum>().ok();
     ["r", "pr"].into_iter().filter_map(quorum).any(|read| {
         ["w", "pw", "dw"]

@@ -15,15 +15,15 @@ use crate::write::{
 
 /// A bucket that is ready to receive the keys of a backup.
 pub(crate) struct RestoreTarget {
-    /// Its name in the backup.
+    /// The bucket's name in the backup.
     pub(crate) source: String,
-    /// Its name in the cluster.
+    /// The bucket's name in the cluster.
     pub(crate) name: String,
-    /// The number of its keys in the backup.
+    /// The bucket's key count in the backup.
     pub(crate) keys: u64,
     /// Whether a put with an empty context keeps the existing values as siblings.
     pub(crate) keeps_siblings: bool,
-    /// `None` unless it holds counters, sets or maps.
+    /// `None` unless the bucket holds counters, sets or maps.
     pub(crate) crdts: Option<CrdtRestorer>,
 }
 
@@ -41,8 +41,9 @@ impl RestoreTarget {
     ) -> Result<RestoreTarget, Error> {
         check_consistency(client, bucket, name).await?;
         let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
-        let first = first.await;
-        let first = first.map_err(Error::cluster(format!("failed to list bucket '{name}'")))?;
+        let first = first
+            .await
+            .map_err(Error::cluster(format!("failed to list bucket '{name}'")))?;
         if !first.is_empty() && !continues {
             return Err(Error::Rejected(format!(
                 "bucket '{name}' is not empty; restore under another name with --bucket '{}' \
@@ -62,10 +63,11 @@ impl RestoreTarget {
         }
         // Another client may have created the bucket first.
         check_consistency(client, bucket, name).await?;
-        let crdts = CrdtRestorer::begin(client, manifest, &description, continues, now_ms).await;
-        let crdts = crdts.map_err(Error::cluster(format!(
-            "failed to start restoring bucket '{name}'"
-        )))?;
+        let crdts = CrdtRestorer::begin(client, manifest, &description, continues, now_ms)
+            .await
+            .map_err(Error::cluster(format!(
+                "failed to start restoring bucket '{name}'"
+            )))?;
         if crdts.as_ref().is_some_and(|c| c.merges_until_ms <= now_ms) {
             remarks.push(format!(
                 "no resumable restore found for bucket '{name}' (maximum age 23 hours); \
@@ -140,7 +142,7 @@ fn home_remark(
     ))
 }
 
-/// Rejects a bucket that was created with another consistency than the backup has.
+/// Rejects an existing bucket whose consistency differs from the backup's.
 async fn check_consistency(
     client: &Client,
     bucket: &BucketManifest,

@@ -11,14 +11,14 @@ use crate::repository::Repository;
 /// A damaged or missing file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CorruptFile {
-    /// Its path at the destination.
+    /// The file's path in the repository.
     pub file: String,
-    /// The buckets whose keys it has.
+    /// The buckets that have keys in the file.
     pub buckets: Vec<String>,
 }
 
 impl CorruptFile {
-    pub(crate) fn of(file: &FileInfo) -> CorruptFile {
+    pub(crate) fn new(file: &FileInfo) -> CorruptFile {
         CorruptFile {
             file: file.path.clone(),
             buckets: file.buckets.clone(),
@@ -26,12 +26,12 @@ impl CorruptFile {
     }
 }
 
-/// The result of a check.
+/// The result of [`verify`].
 #[derive(Clone, Debug, Default)]
 pub struct VerifyReport {
     /// The number of files that were read.
     pub files: u64,
-    /// Their size in bytes.
+    /// The total size of those files, in bytes.
     pub bytes: u64,
     /// The files that are damaged or missing.
     pub damage: Vec<CorruptFile>,
@@ -40,9 +40,9 @@ pub struct VerifyReport {
 impl VerifyReport {
     /// The damaged and missing files of one backup.
     pub fn damage_of<'a>(&'a self, backup: &'a Manifest) -> impl Iterator<Item = &'a CorruptFile> {
-        let files =
-            move |damage: &&CorruptFile| backup.files().any(|file| file.path == damage.file);
-        self.damage.iter().filter(files)
+        self.damage
+            .iter()
+            .filter(move |damage| backup.files().any(|file| file.path == damage.file))
     }
 }
 
@@ -50,20 +50,23 @@ impl VerifyReport {
 /// read once.
 ///
 /// # Errors
-/// If the storage fails. Damaged files are no error.
+/// If the storage fails. Damaged files are listed in the report instead.
 pub async fn verify(
     repository: &Repository,
     backups: &[Manifest],
     progress: &Progress,
 ) -> Result<VerifyReport, Error> {
-    let files = backups.iter().flat_map(Manifest::files);
-    let files: BTreeMap<&str, &FileInfo> = files.map(|file| (&*file.path, file)).collect();
+    let files: BTreeMap<&str, &FileInfo> = backups
+        .iter()
+        .flat_map(Manifest::files)
+        .map(|file| (&*file.path, file))
+        .collect();
     let mut verified = VerifyReport::default();
-    progress.expect(files.len() as u64);
+    progress.set_keys_expected(files.len() as u64);
     for file in files.into_values() {
-        match read(repository, file).await {
+        match verify_file(repository, file).await {
             Ok(()) => {}
-            Err(Error::Damaged { .. }) => verified.damage.push(CorruptFile::of(file)),
+            Err(Error::Damaged { .. }) => verified.damage.push(CorruptFile::new(file)),
             Err(error) => return Err(error),
         }
         verified.files += 1;
@@ -73,11 +76,14 @@ pub async fn verify(
     Ok(verified)
 }
 
-async fn read(repository: &Repository, file: &FileInfo) -> Result<(), Error> {
+async fn verify_file(repository: &Repository, file: &FileInfo) -> Result<(), Error> {
     let mut reader = FileReader::open(repository, file).await?;
     for number in 0..reader.blocks.len() {
-        let entries = reader.blocks[number].entries.iter();
-        let expected = entries.filter(|entry| !entry.is_deleted).count();
+        let expected = reader.blocks[number]
+            .entries
+            .iter()
+            .filter(|entry| !entry.is_deleted)
+            .count();
         if reader.contents(number).await?.len() != expected {
             return Err(crate::repository::damaged(&file.path));
         }

@@ -31,8 +31,8 @@ async fn prune_at_once(repository: &Repository) -> Result<PruneSummary, Error> {
     prune(repository, &"1d".parse().unwrap(), options).await
 }
 
-/// Writes a manifest as a later version does: it has more fields. Returns its path.
-async fn save_as_later(
+/// Writes a manifest with extra fields, as a future version might. Returns its path.
+async fn save_as_future_version(
     repository: &Repository,
     folder: &str,
     manifest: &Manifest,
@@ -52,66 +52,42 @@ async fn save_as_later(
 
 #[tokio::test]
 async fn a_manifest_with_more_fields_can_be_restored_and_continued() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     old.bucket("carts").put("ada", "milk").await.unwrap();
     let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
     let manifest = back_up(&old, &repository).await.unwrap();
-    save_as_later(&repository, COMPLETE, &manifest, 1).await;
+    save_as_future_version(&repository, COMPLETE, &manifest, 1).await;
     let backups = BackupCatalog::load(&repository).await.unwrap();
-    let (options, progress) = (RestoreOptions::default(), Progress::default());
+    let options = RestoreOptions::default();
+    let progress = Progress::default();
     let restored = restore(&new, &repository, &backups.all[0], &options, &progress).await;
     assert_eq!(restored.unwrap().keys, 1);
     assert!(new.bucket("carts").get("ada").await.unwrap().is_some());
-    let next = create(&old, &repository, CreateOptions::default(), &progress).await;
-    let next = next.unwrap().manifest;
+    let next = create(&old, &repository, CreateOptions::default(), &progress)
+        .await
+        .unwrap()
+        .manifest;
     assert_eq!((next.number, next.uploaded), (2, 0));
 }
 
 #[tokio::test]
-async fn an_incremental_backup_builds_on_a_manifest_with_former_property_names() {
-    let cluster = Cluster::start(1);
-    let client = cluster.client();
-    let carts = client.ensure_bucket("carts").keyspace("shop");
-    carts.await.unwrap().put("ada", "milk").await.unwrap();
-    let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
-    let mut old = back_up(&client, &repository).await.unwrap();
-    let expected = old.buckets[0].properties.clone();
-    for (name, value) in old.buckets[0].properties.as_mut().unwrap() {
-        match name.as_str() {
-            "keyspace" => *name = "replica_set".into(),
-            "kind" => *value = "register".into(),
-            _ => {}
-        }
-    }
-    old.save(&repository, COMPLETE).await.unwrap();
-
-    let progress = Progress::default();
-    let next = create(&client, &repository, CreateOptions::default(), &progress).await;
-    let next = next.unwrap().manifest;
-    assert_eq!((next.number, next.uploaded), (2, 0));
-    for manifest in [old, next] {
-        let path = manifest.path(&repository, COMPLETE);
-        let loaded = Manifest::load(&repository, &path).await.unwrap();
-        assert_eq!(loaded.buckets[0].properties, expected);
-    }
-}
-
-#[tokio::test]
-async fn a_later_format_is_named_and_protects_all_files() {
+async fn newer_format_is_reported_and_prevents_pruning() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.bucket("carts").put("ada", "milk").await.unwrap();
     let repository = Repository::new(Arc::new(InMemory::new()), Key::generate());
     let first = back_up(&client, &repository).await.unwrap();
-    let expect = |error: Error| {
+    let assert_unsupported = |error: Error| {
         let text = error.to_string();
         assert!(text.contains("install Quorate 9.1.0 or later"), "{text}");
     };
-    // If the latest backup has it, this version makes no further ones.
-    let later = save_as_later(&repository, COMPLETE, &first, 2).await;
-    expect(back_up(&client, &repository).await.unwrap_err());
-    expect(BackupCatalog::load(&repository).await.unwrap_err());
+    // If the latest backup has a newer format, this version creates no more backups.
+    let later = save_as_future_version(&repository, COMPLETE, &first, 2).await;
+    assert_unsupported(back_up(&client, &repository).await.unwrap_err());
+    assert_unsupported(BackupCatalog::load(&repository).await.unwrap_err());
     repository.delete(&later).await.unwrap();
 
     for _ in 0..3 {
@@ -119,8 +95,8 @@ async fn a_later_format_is_named_and_protects_all_files() {
     }
     let files = repository.list("").await.unwrap().len();
     for folder in [COMPLETE, UNFINISHED, DELETED] {
-        let later = save_as_later(&repository, folder, &first, 2).await;
-        expect(prune_at_once(&repository).await.unwrap_err());
+        let later = save_as_future_version(&repository, folder, &first, 2).await;
+        assert_unsupported(prune_at_once(&repository).await.unwrap_err());
         assert_eq!(repository.list("").await.unwrap().len(), files + 1);
         let mut schedule = Schedule::new(Duration::ZERO, Some("1d".parse().unwrap()));
         let options = CreateOptions::default();
@@ -138,7 +114,7 @@ async fn a_later_format_is_named_and_protects_all_files() {
 }
 
 #[tokio::test]
-async fn a_manifest_of_another_key_is_reported_and_protects_nothing() {
+async fn foreign_manifest_is_reported_and_does_not_prevent_pruning() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.bucket("carts").put("ada", "milk").await.unwrap();

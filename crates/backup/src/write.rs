@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::settings::{differences, property};
 
-/// How often a key with counters can be deleted and stored again within a day.
+/// The maximum number of times per day that a key with counters can be deleted and imported again.
 const ROUNDS_MAX: u8 = 100;
 
 /// A key's contents.
@@ -94,8 +94,8 @@ impl From<Entry> for BackupPayload {
 }
 
 impl BackupPayload {
-    /// The content of a key in a listing. `None` if it cannot be decoded.
-    pub(crate) fn listed(content: KeyContent) -> Option<BackupPayload> {
+    /// Converts a key's content from a listing. Returns `None` if it cannot be decoded.
+    pub(crate) fn from_listing(content: KeyContent) -> Option<BackupPayload> {
         Some(match content {
             KeyContent::Values { siblings, .. } => {
                 BackupPayload::Values(siblings.into_iter().map(StoredValue::from).collect())
@@ -107,7 +107,7 @@ impl BackupPayload {
         })
     }
 
-    /// How many siblings there are. 1 for a counter, set or map.
+    /// Returns the number of siblings, which is 1 for a counter, set or map.
     #[must_use]
     pub fn siblings(&self) -> usize {
         match self {
@@ -116,7 +116,7 @@ impl BackupPayload {
         }
     }
 
-    /// The approximate size of its values, in bytes.
+    /// Returns the approximate size of the values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -132,37 +132,39 @@ pub fn has_exactly(expected: &[StoredValue], stored: impl Iterator<Item = Stored
     let mut stored: Vec<StoredValue> = stored.collect();
     for value in expected {
         match stored.iter().position(|s| s == value) {
-            Some(at) => stored.swap_remove(at),
+            Some(index) => stored.swap_remove(index),
             None => return false,
         };
     }
     stored.is_empty()
 }
 
-/// The lifetime of a stored value. A value without an expiry never expires, even if its bucket has
-/// a `ttl`.
-pub(crate) fn lifetime(expires_ms: Option<u64>) -> ExpirySpec {
+/// Converts a stored expiry time for a write. A value without one never expires, even if its bucket
+/// has a `ttl`.
+pub(crate) fn expiry_spec(expires_ms: Option<u64>) -> ExpirySpec {
     expires_ms.map_or(ExpirySpec::Unlimited, ExpirySpec::Until)
 }
 
-/// The values, as a request to restore them.
-pub(crate) fn restored(values: &[StoredValue]) -> Vec<NewValue> {
-    let restored = |stored: &StoredValue| NewValue {
-        value: stored.value.clone(),
-        lifetime: Some(lifetime(stored.expires_ms)),
-    };
-    values.iter().map(restored).collect()
+/// Converts stored values for a restore request.
+pub(crate) fn to_new_values(values: &[StoredValue]) -> Vec<NewValue> {
+    values
+        .iter()
+        .map(|stored| NewValue {
+            value: stored.value.clone(),
+            lifetime: Some(expiry_spec(stored.expires_ms)),
+        })
+        .collect()
 }
 
-/// Makes a key hold exactly these values, in one change of its record. Returns `false` if the key
-/// already had exactly these values.
+/// Atomically replaces a key's values with `values`. Returns `false` if the key already had exactly
+/// these values.
 ///
-/// If the node rejects the request, the key is unchanged. It rejects the values if another client
-/// has written to the key since the read. Otherwise, two writers of the same value at the same time
-/// would leave two equal siblings.
+/// A rejected request leaves the key unchanged. The write is conditional on no other client having
+/// written the key since it was read, because two concurrent writers of the same value would
+/// otherwise leave duplicate siblings.
 ///
 /// # Errors
-/// Those of the client.
+/// If a client request fails.
 pub async fn replace_values(
     client: &Client,
     bucket: &str,
@@ -179,7 +181,7 @@ pub async fn replace_values(
         return Ok(false);
     }
     bucket
-        .restore(key, restored(values))
+        .restore(key, to_new_values(values))
         .if_unchanged(context)
         .options(options)
         .timeout(timeout)
@@ -192,13 +194,14 @@ pub async fn replace_values(
 /// read uses a quorum regardless of the bucket's settings, so that it overlaps with the write
 /// quorum of an earlier attempt.
 ///
-/// A counter must not count a difference twice, for example if two imports of the same file run at
-/// the same time. So the change has an id that depends only on what was read and on what it
-/// changes. The counter remembers this id for a day. If the key was deleted since and is stored
-/// again, the counter ignores the change, and the next round uses another id.
+/// A difference must not be applied to a counter twice, for example by two concurrent imports of
+/// the same file. The operation id therefore depends only on the value read and on the change, and
+/// the counter remembers it for a day. If the key was deleted and is imported again within that
+/// day, the counter ignores the change, and the next round uses a different id.
 ///
 /// # Errors
-/// The outer error says why the value cannot be stored at all. The inner one is that of the client.
+/// The outer error explains why the value can never be stored. The inner error comes from the
+/// client.
 pub async fn change_crdt(
     client: &Client,
     bucket: &str,
@@ -207,10 +210,10 @@ pub async fn change_crdt(
     options: Options,
     timeout: Option<Duration>,
 ) -> Result<Result<bool, Error>, String> {
-    let lifetime = lifetime(*expires_ms);
+    let expiry = expiry_spec(*expires_ms);
     for round in 0..ROUNDS_MAX {
-        let show = client.bucket(bucket).get_crdt(key).r(Quorum::Majority);
-        let fetched = match show.timeout(timeout).await {
+        let read = client.bucket(bucket).get_crdt(key).r(Quorum::Majority);
+        let fetched = match read.timeout(timeout).await {
             Ok(fetched) => fetched,
             Err(error) => return Ok(Err(error)),
         };
@@ -221,11 +224,11 @@ pub async fn change_crdt(
             .map(|fetched| (fetched.typed().clone(), fetched.context))
             .unzip();
         let operation = value.change_from(before.as_ref());
-        let Some(operation) = operation.map_err(|too_far| too_far.to_string())? else {
+        let Some(operation) = operation.map_err(|overflow| overflow.to_string())? else {
             if has_expiry {
                 return Ok(Ok(round > 0));
             }
-            let expire = client.bucket(bucket).expire(key, lifetime);
+            let expire = client.bucket(bucket).expire(key, expiry);
             let expired = expire.options(options).timeout(timeout).await;
             return Ok(expired.map(|_| true));
         };
@@ -234,13 +237,13 @@ pub async fn change_crdt(
         if let Operation::Redis(_) = operation {
             let change = Change {
                 operations: vec![operation.encode()],
-                lifetime: Some(lifetime),
+                lifetime: Some(expiry),
                 ..Change::default()
             };
             let keys = vec![KeyWrite::new(bucket, key, Action::Change(change))];
             let response = client.call(Request::Write(Write { keys, options }), timeout);
             return match response.await {
-                Ok(response) => check_restored(response).map(|()| Ok(true)),
+                Ok(response) => check_redis_reply(response).map(|()| Ok(true)),
                 Err(error) => Ok(Err(error)),
             };
         }
@@ -249,7 +252,7 @@ pub async fn change_crdt(
             .change(key, &operation)
             .options(options)
             .timeout(timeout)
-            .ttl(lifetime)
+            .ttl(expiry)
             .return_body();
         if operation.uses_context() {
             change = change.context(context);
@@ -275,7 +278,7 @@ pub async fn change_crdt(
             }
         }
         match result {
-            Ok(shown) if shown.as_ref().map(CrdtValue::typed) == before.as_ref() => {}
+            Ok(after) if after.as_ref().map(CrdtValue::typed) == before.as_ref() => {}
             Ok(_) => return Ok(Ok(true)),
             Err(error) => return Ok(Err(error)),
         }
@@ -287,9 +290,9 @@ fn is_rejected<T>(result: &Result<T, Error>, kind: RejectionKind) -> bool {
     matches!(result, Err(error) if error.rejection() == Some(kind))
 }
 
-/// Checks the response to the command that replaces the value of a Redis client. If the value
-/// exceeds a limit, the request succeeds, and the reply has the error.
-fn check_restored(response: Response) -> Result<(), String> {
+/// Checks the response to a Redis restore command. If the value exceeds a limit, the request itself
+/// succeeds, and the error is in the Redis reply.
+fn check_redis_reply(response: Response) -> Result<(), String> {
     let replies = match response.of_key() {
         Ok(KeyResponse::Replies(replies)) => Reply::decode(&replies).unwrap_or_default(),
         _ => Vec::new(),
@@ -301,11 +304,11 @@ fn check_restored(response: Response) -> Result<(), String> {
     }
 }
 
-/// Turns the texts of properties into the changes that create their bucket.
+/// Parses bucket properties from name-value pairs.
 ///
 /// # Errors
-/// A sentence, if a property does not exist or has an invalid value.
-fn changes_of<'a>(
+/// A message, if a property is unknown or has an invalid value.
+fn parse_properties<'a>(
     properties: impl IntoIterator<Item = (&'a str, &'a str)>,
 ) -> Result<PropertyChanges, String> {
     let mut changes = PropertyChanges::default();
@@ -319,10 +322,10 @@ pub(crate) async fn describe(client: &Client, name: &str) -> Result<BucketDescri
     client.bucket(name).manage(BucketAction::Show).await
 }
 
-/// The action that creates a bucket of a backup or an export. The bucket keeps its list of regions,
-/// even if the cluster lacks some of them. It joins its keyspace, even if that has another `n`
-/// or fewer regions by now.
-fn creation(changes: PropertyChanges) -> BucketAction {
+/// Returns the action that creates a backed-up or exported bucket. The bucket keeps its region list
+/// even if the cluster lacks some of those regions, and rejoins its keyspace even if the keyspace
+/// now has a different `n` or fewer regions.
+fn create_action(changes: PropertyChanges) -> BucketAction {
     if changes.regions.is_some() || changes.keyspace.is_some() {
         BucketAction::Restore(changes)
     } else {
@@ -334,28 +337,31 @@ fn creation(changes: PropertyChanges) -> BucketAction {
 /// is a sentence fragment that includes the command to create the bucket.
 #[must_use]
 pub fn missing_regions_hint(name: &str, properties: &[(String, String)]) -> String {
-    let set = property(properties, "keyspace");
-    let set = set.map_or(String::new(), |set| format!(" --keyspace '{set}'"));
+    let keyspace_flag = property(properties, "keyspace").map_or(String::new(), |keyspace| {
+        format!(" --keyspace '{keyspace}'")
+    });
     format!(
         "Add a node in one of the bucket's regions, or allow other regions with `quorate bucket \
-         create {name} --regions REGIONS{set}{}`",
-        flags_of(properties)
+         create {name} --regions REGIONS{keyspace_flag}{}`",
+        required_flags(properties)
     )
 }
 
-/// The flags of `quorate bucket create` that the keys of a bucket need, each after a space.
-fn flags_of(properties: &[(String, String)]) -> String {
+/// Returns the `quorate bucket create` flags that the bucket's data depends on, each preceded by a
+/// space.
+fn required_flags(properties: &[(String, String)]) -> String {
     let names = ["kind", "consistency", "group_by", "ttl"];
-    let kept = properties.iter();
-    let kept = kept.filter(|(name, _)| names.contains(&&**name));
-    let flags = kept.map(|(name, text)| format!(" --{} '{text}'", name.replace('_', "-")));
-    String::from_iter(flags)
+    properties
+        .iter()
+        .filter(|(name, _)| names.contains(&name.as_str()))
+        .map(|(name, text)| format!(" --{} '{text}'", name.replace('_', "-")))
+        .collect()
 }
 
-/// Adds the remedy to the error, if the keyspace of a bucket rejects it. It may have gained
-/// a region since the backup.
+/// Adds a hint to the error if the bucket conflicts with its keyspace, which may have gained a
+/// region since the backup.
 fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)]) -> Error {
-    let (Some(set), Some(Rejection::Conflict(why))) = (
+    let (Some(keyspace), Some(Rejection::Conflict(reason))) = (
         property(properties, "keyspace"),
         internal::rejection(&error),
     ) else {
@@ -363,20 +369,20 @@ fn with_keyspace_hint(error: Error, name: &str, properties: &[(String, String)])
     };
     let regions = property(properties, "regions").unwrap_or("all regions");
     internal::invalid_request(format!(
-        "failed to create bucket '{name}' in its original keyspace '{set}' ({regions}): {why}; \
-         create it first with `quorate bucket create {name} --keyspace KEYSPACE{}`",
-        flags_of(properties)
+        "failed to create bucket '{name}' in its original keyspace '{keyspace}' ({regions}): \
+         {reason}; create it first with `quorate bucket create {name} --keyspace KEYSPACE{}`",
+        required_flags(properties)
     ))
 }
 
-/// Creates a bucket with these properties, unless it exists. Properties that equal the cluster's
-/// defaults are left out, because the cluster accepts them only as defaults if it has few nodes. An
-/// existing bucket keeps its properties. Returns a sentence about what was done, if there is
-/// something to say.
+/// Creates a bucket with these properties, unless it exists. An existing bucket keeps its own
+/// properties. Properties that equal the cluster's defaults are omitted, because a small cluster
+/// may reject them when they are explicit. Returns a remark for the user, if there is anything to
+/// report.
 ///
 /// # Errors
-/// Those of the client. The rejection is [`Rejection::NoReplicas`] if the cluster has none of the
-/// regions. The request is invalid if the bucket's keyspace has gained a region.
+/// If a client request fails. The rejection is [`Rejection::NoReplicas`] if the cluster has none of
+/// the regions. The request is invalid if the bucket's keyspace has gained a region.
 pub async fn create_bucket(
     client: &Client,
     name: &str,
@@ -388,13 +394,13 @@ pub async fn create_bucket(
 /// A bucket that a restore or an import has created or found.
 pub(crate) struct PreparedBucket {
     pub(crate) description: BucketDescription,
-    /// Reports its creation, and each property that differs from the requested one.
+    /// A message that reports the creation, and any properties that differ from the requested ones.
     pub(crate) remark: Option<String>,
 }
 
 impl PreparedBucket {
     fn created(description: BucketDescription, requested: &[(String, String)]) -> Self {
-        let remark = Some(created_text(&description, requested));
+        let remark = Some(creation_remark(&description, requested));
         PreparedBucket {
             description,
             remark,
@@ -423,20 +429,22 @@ pub(crate) async fn prepare_bucket(
     if !existing.created {
         let defaults = existing.properties();
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
-        // Without its regions, the bucket would get those of its keyspace, which may be more.
+        // Always send the regions. Otherwise the bucket inherits its keyspace's, which may include
+        // more.
         let differing = properties
             .iter()
             .map(|(name, text)| (&**name, &**text))
             .filter(|given| given.0 == "regions" || !is_default(given));
-        let changes = changes_of(differing).map_err(internal::invalid_request)?;
-        match client.bucket(name).manage(creation(changes)).await {
+        let changes = parse_properties(differing).map_err(internal::invalid_request)?;
+        match client.bucket(name).manage(create_action(changes)).await {
             Ok(created) => return Ok(PreparedBucket::created(created, properties)),
             Err(error) => {
                 // Another client may have created it in the meantime.
                 existing = describe(client, name).await?;
                 if !existing.created {
                     let error = with_keyspace_hint(error, name, properties);
-                    return create_reduced(client, &existing, properties, error).await;
+                    return create_with_relaxed_properties(client, &existing, properties, error)
+                        .await;
                 }
             }
         }
@@ -448,7 +456,7 @@ pub(crate) async fn prepare_bucket(
 /// automatic creation is disabled. Compares it with the `defaults` of the backed-up cluster.
 ///
 /// # Errors
-/// Those of the client.
+/// If a client request fails.
 pub(crate) async fn ensure_writable(
     client: &Client,
     name: &str,
@@ -465,8 +473,8 @@ pub(crate) async fn ensure_writable(
     Ok(PreparedBucket::created(prepared.description, defaults))
 }
 
-/// Says that a bucket was created, and how it differs from `properties`.
-fn created_text(created: &BucketDescription, properties: &[(String, String)]) -> String {
+/// Returns a message that reports a bucket's creation, and how it differs from `properties`.
+fn creation_remark(created: &BucketDescription, properties: &[(String, String)]) -> String {
     let name = &created.name;
     match differences(properties, created) {
         Some(changes) => format!("created bucket '{name}' with {changes}"),
@@ -476,18 +484,19 @@ fn created_text(created: &BucketDescription, properties: &[(String, String)]) ->
 
 /// Whether these are the properties of a linearizable bucket.
 pub(crate) fn is_linearizable(properties: &[(String, String)]) -> bool {
-    let mut all = properties.iter();
-    all.any(|(name, text)| name == "consistency" && text == Consistency::Linearizable.name())
+    properties
+        .iter()
+        .any(|(name, text)| name == "consistency" && text == Consistency::Linearizable.name())
 }
 
 /// The properties that are quorums.
 const QUORUMS: [&str; 5] = ["r", "w", "pr", "pw", "dw"];
 
-/// The properties to try in turn, since only the cluster knows the resulting replica count.
-/// Numeric quorums become `all`, the highest first. `n` is kept as long as possible, because it
-/// applies to all buckets of the keyspace.
-fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> {
-    let count = |&(name, text): &(&str, &str)| {
+/// Returns progressively relaxed property lists to try in turn, since only the cluster knows the
+/// resulting replica count. Numeric quorums become `all`, highest first. `n` is kept as long as
+/// possible, because it applies to all buckets of the keyspace.
+fn relaxed_properties<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> {
+    let numeric_quorum = |&(name, text): &(&str, &str)| {
         let number = text.parse::<u8>().ok();
         number.filter(|number| *number > 1 && QUORUMS.contains(&name))
     };
@@ -496,10 +505,10 @@ fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> 
         let mut kept = given.to_vec();
         kept.retain(|(name, _)| keeps_n || *name != "n");
         attempts.push(kept.clone());
-        while let Some(highest) = kept.iter().filter_map(count).max() {
-            for one in &mut kept {
-                if count(&*one) == Some(highest) {
-                    one.1 = "all";
+        while let Some(highest) = kept.iter().filter_map(numeric_quorum).max() {
+            for entry in &mut kept {
+                if numeric_quorum(&*entry) == Some(highest) {
+                    entry.1 = "all";
                 }
             }
             attempts.push(kept.clone());
@@ -511,45 +520,46 @@ fn reductions<'a>(given: &[(&'a str, &'a str)]) -> Vec<Vec<(&'a str, &'a str)>> 
     attempts
 }
 
-/// Creates a bucket although this cluster rejected some of its properties, or refused to create it.
-/// Its keys can be stored as long as the bucket has the right kind. A bucket that names its
-/// regions must be created with them, because the data must not leave them. A linearizable bucket
-/// must be created as one.
-async fn create_reduced(
+/// Creates a bucket with relaxed properties after the cluster rejected the original ones, or falls
+/// back to an implicit bucket. The fallback requires the right kind. It is not allowed for a bucket
+/// with a region list, whose data must not leave those regions, or for a linearizable bucket.
+async fn create_with_relaxed_properties(
     client: &Client,
     missing: &BucketDescription,
     properties: &[(String, String)],
     error: Error,
 ) -> Result<PreparedBucket, Error> {
-    let is_final = |error: &Error| {
+    let is_definite_rejection = |error: &Error| {
         matches!(
             internal::rejection(error),
             Some(Rejection::InvalidArgument(_) | Rejection::PermissionDenied(_))
         )
     };
-    if !is_final(&error) {
+    if !is_definite_rejection(&error) {
         return Err(error);
     }
     let name = &missing.name;
     let defaults = missing.properties();
-    let given = properties.iter().map(|(name, text)| (&**name, &**text));
     let is_default = |name: &str, text: &str| defaults.iter().any(|(n, t)| *n == name && t == text);
-    let given = given.filter(|&(name, text)| !(QUORUMS.contains(&name) && is_default(name, text)));
-    let given = Vec::from_iter(given);
+    let given: Vec<_> = properties
+        .iter()
+        .map(|(name, text)| (&**name, &**text))
+        .filter(|&(name, text)| !(QUORUMS.contains(&name) && is_default(name, text)))
+        .collect();
     let mut last = None;
-    for kept in reductions(&given) {
-        let changes = changes_of(kept.iter().copied()).map_err(internal::invalid_request)?;
-        match client.bucket(name).manage(creation(changes)).await {
+    for kept in relaxed_properties(&given) {
+        let changes = parse_properties(kept.iter().copied()).map_err(internal::invalid_request)?;
+        match client.bucket(name).manage(create_action(changes)).await {
             Ok(created) => {
-                let text = created_text(&created, properties);
+                let text = creation_remark(&created, properties);
                 let remark = format!("{text}; the original properties were rejected: {error}");
                 return Ok(PreparedBucket {
                     description: created,
                     remark: Some(remark),
                 });
             }
-            Err(again) if is_final(&again) => last = Some(again),
-            Err(again) => return Err(again),
+            Err(rejection) if is_definite_rejection(&rejection) => last = Some(rejection),
+            Err(rejection) => return Err(rejection),
         }
     }
     let error = last.unwrap_or(error);

@@ -32,7 +32,8 @@ impl Destination {
     }
 
     async fn back_up(&self, client: &Client) -> CreateSummary {
-        let (options, progress) = (CreateOptions::default(), Progress::default());
+        let options = CreateOptions::default();
+        let progress = Progress::default();
         let created = create(client, &self.repository, options, &progress);
         created.await.unwrap()
     }
@@ -71,7 +72,8 @@ impl Destination {
     }
 
     fn all_files(&self) -> Vec<PathBuf> {
-        let (mut files, mut folders) = (Vec::new(), vec![self.dir.path().to_owned()]);
+        let mut files = Vec::new();
+        let mut folders = vec![self.dir.path().to_owned()];
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(folder).into_iter().flatten() {
                 let path = entry.unwrap().path();
@@ -99,8 +101,9 @@ async fn contents(client: &Client, buckets: &[&str]) -> BTreeMap<String, String>
                 format!("{} until {:?}", shown.typed().to_json(), shown.expires_ms)
             } else {
                 let found = bucket.get(&key).await.unwrap().unwrap();
-                let siblings = found.siblings.iter();
-                let mut values: Vec<String> = siblings
+                let mut values: Vec<String> = found
+                    .siblings
+                    .iter()
                     .map(|sibling| format!("{:?} until {:?}", sibling.value, sibling.expires_ms))
                     .collect();
                 values.sort();
@@ -154,8 +157,10 @@ async fn fill(client: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_backup_is_restored_into_a_cluster_of_another_size() {
-    let (old, new) = (Cluster::start(3), Cluster::start(5));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(3);
+    let new = Cluster::start(5);
+    let old = old.client();
+    let new = new.client();
     fill(&old).await;
     let destination = Destination::new();
     let created = destination.back_up(&old).await;
@@ -220,8 +225,10 @@ async fn change_crdts(client: &Client, name: &str, amount: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_merges_with_the_crdts_that_clients_change() {
-    let (old, expected) = (Cluster::start(1), Cluster::start(1));
-    let (old, expected) = (old.client(), expected.client());
+    let old = Cluster::start(1);
+    let expected = Cluster::start(1);
+    let old = old.client();
+    let expected = expected.client();
     change_crdts(&old, "backup", 41).await;
     change_crdts(&expected, "backup", 41).await;
     change_crdts(&expected, "client", 5).await;
@@ -243,8 +250,9 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
         ..RestoreOptions::default()
     };
     for is_interrupted in [false, true] {
-        let new = Cluster::start(3);
-        let (new, progress) = (new.client(), Progress::default());
+        let new_cluster = Cluster::start(3);
+        let new = new_cluster.client();
+        let progress = Progress::default();
         let start = |options| {
             Box::pin(restore(
                 &new,
@@ -259,7 +267,8 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let (first, second) = (slow(false), slow(true));
+        let first = slow(false);
+        let second = slow(true);
         let mut running = start(&first);
         tokio::select! {
             restored = &mut running => panic!("it was too fast: {restored:?}"),
@@ -306,16 +315,21 @@ impl Clock for OffsetClock {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overlapping_restores_count_a_total_once() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     change_crdts(&old, "backup", 41).await;
     for bucket in ["a", "b", "c"] {
         old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
     }
-    let (mut to, clock) = (Destination::new(), Arc::<OffsetClock>::default());
+    let mut to = Destination::new();
+    let clock = Arc::<OffsetClock>::default();
     to.repository = to.repository.with_clock(clock.clone());
-    let (backup, progress) = (to.back_up(&old).await.manifest, Progress::default());
-    let (mut slow, mut likes) = (RestoreOptions::default(), RestoreOptions::default());
+    let backup = to.back_up(&old).await.manifest;
+    let progress = Progress::default();
+    let mut slow = RestoreOptions::default();
+    let mut likes = RestoreOptions::default();
     slow.bytes_per_second.replace(1 << 20);
     let only = BTreeMap::from([("likes".to_owned(), "likes".to_owned())]);
     likes.buckets.replace(only);
@@ -345,10 +359,13 @@ async fn overlapping_restores_count_a_total_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_is_continued_after_a_repair_merges_counters() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     change_crdts(&old, "backup", 41).await;
-    let (destination, mut options) = (Destination::new(), RestoreOptions::default());
+    let destination = Destination::new();
+    let mut options = RestoreOptions::default();
     destination.back_up(&old).await;
     let file = destination.files().into_keys().next().unwrap();
     let intact = std::fs::read(&file).unwrap();
@@ -366,8 +383,7 @@ async fn a_restore_that_is_continued_after_a_repair_merges_counters() {
 async fn an_import_of_a_set_also_sets_its_expiry() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    let tags = client.ensure_bucket("tags").kind(Kind::Set);
-    let tags = tags.await.unwrap();
+    let tags = client.ensure_bucket("tags").kind(Kind::Set).await.unwrap();
     let mut stored = StoredCrdt {
         value: TypedValue::Set(["sea".to_owned()].into()),
         expires_ms: None,
@@ -422,9 +438,10 @@ async fn later_backups_upload_only_changes_and_can_be_restored_too() {
     assert_eq!(backups.len(), 8);
     backups.remove(1);
     for (backup, expected) in backups.iter().zip(&expected) {
-        let new = Cluster::start(1);
-        let new = new.client();
-        let (options, progress) = (RestoreOptions::default(), Progress::default());
+        let new_cluster = Cluster::start(1);
+        let new = new_cluster.client();
+        let options = RestoreOptions::default();
+        let progress = Progress::default();
         let restored = restore(&new, &destination.repository, backup, &options, &progress);
         assert_eq!(restored.await.unwrap().keys, backup.keys());
         assert_eq!(&contents(&new, &BUCKETS).await, expected);
@@ -441,8 +458,9 @@ async fn later_backups_upload_only_changes_and_can_be_restored_too() {
         "{pruned:?}"
     );
     let left = destination.backups().await;
-    let verified = verify(&destination.repository, &left, &Progress::default()).await;
-    let verified = verified.unwrap();
+    let verified = verify(&destination.repository, &left, &Progress::default())
+        .await
+        .unwrap();
     assert_eq!(verified.damage, []);
     assert_eq!(verified.files as usize, destination.files().len());
 }
@@ -497,19 +515,18 @@ async fn an_interrupted_backup_is_continued_while_nodes_fail() {
     files.retain(|path, _| path.parent() != first_file.parent());
     let stored: u64 = files.values().sum();
     assert!((1..128 << 20).contains(&stored), "{files:?}");
-    let new = Cluster::start(2);
-    let new = new.client();
+    let new_cluster = Cluster::start(2);
+    let new = new_cluster.client();
     let restored = destination
         .restore_latest(&new, &RestoreOptions::default())
         .await;
     assert!((160..=161).contains(&restored.keys), "{restored:?}");
     for i in [0, 75, 159] {
         let key = format!("key-{i}");
-        let (old, new) = (
-            client.bucket("large").get(&key),
-            new.bucket("large").get(&key),
-        );
-        let (old, new) = (old.await.unwrap().unwrap(), new.await.unwrap().unwrap());
+        let old = client.bucket("large").get(&key);
+        let new = new.bucket("large").get(&key);
+        let old = old.await.unwrap().unwrap();
+        let new = new.await.unwrap().unwrap();
         assert!(old.siblings[0].value == new.siblings[0].value, "{key}");
     }
 }
@@ -540,8 +557,8 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     assert_eq!(verified.damage.len(), 1);
     assert!(first.ends_with(&verified.damage[0].file));
     assert_eq!(verified.damage[0].buckets, ["a", CLUSTER_BUCKET]);
-    let new = Cluster::start(1);
-    let new = new.client();
+    let new_cluster = Cluster::start(1);
+    let new = new_cluster.client();
     let restored = destination
         .restore_latest(&new, &RestoreOptions::default())
         .await;
@@ -580,7 +597,8 @@ async fn damaged_files_are_named_and_the_rest_is_restored() {
     assert!(BackupCatalog::load(&other).await.unwrap().all.is_empty());
     let others = other.others().await.unwrap().unwrap();
     assert!(others.contains("different key"), "{others}");
-    let (options, progress) = (CreateOptions::default(), Progress::default());
+    let options = CreateOptions::default();
+    let progress = Progress::default();
     let created = create(&client, &other, options, &progress).await.unwrap();
     assert!(created.is_first);
     let at_once = PruneOptions {
@@ -654,8 +672,10 @@ async fn of_two_backups_at_the_same_time_the_first_complete_one_counts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_begins_at_once_and_keeps_to_its_rate() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     for i in 0..20 {
         old.bucket("b")
             .put(format!("key-{i}"), vec![7; 1000])
@@ -685,8 +705,10 @@ async fn a_restore_begins_at_once_and_keeps_to_its_rate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_with_default_properties_need_no_remark() {
-    let (old, new) = (Cluster::start(3), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(3);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     old.ensure_bucket("tags").kind(Kind::Set).await.unwrap();
     old.bucket("tags").set("photo").add("sea").await.unwrap();
     let destination = Destination::new();
@@ -698,8 +720,10 @@ async fn buckets_with_default_properties_need_no_remark() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_are_restored_only_on_request() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     let own = |client: &Client| client.for_commands().bucket(CLUSTER_BUCKET);
     let stored = async |client: &Client| {
         let found = own(client).get(ACCESS_KEY).await.unwrap();
@@ -735,15 +759,16 @@ async fn credentials_are_restored_only_on_request() {
         ..RestoreOptions::default()
     };
     // The later backup knows that the token was revoked.
-    let (repository, progress) = (&destination.repository, Progress::default());
+    let repository = &destination.repository;
+    let progress = Progress::default();
     let restored = restore(&new, repository, &first, &with, &progress).await;
     assert_eq!(restored.unwrap().credentials_ms, Some(second.started_ms));
     let table = stored(&new).await.unwrap();
-    let state = table
+    let state: Vec<_> = table
         .all()
         .into_iter()
-        .map(|one| (&*one.name, one.revoked_s));
-    let state: Vec<_> = state.collect();
+        .map(|one| (&*one.name, one.revoked_s))
+        .collect();
     assert_eq!(state, [("new", None), ("stolen", Some(2)), ("web", None)]);
     assert!(own(&new).get("staged/node-2").await.unwrap().is_none());
 }
@@ -780,10 +805,11 @@ async fn without_a_region_a_backup_is_partial() {
         destination.prune("1d", true).await;
         let backups = BackupCatalog::load(&destination.repository).await.unwrap();
         let last_copy = backups.latest_with(&manifest.cluster, "far").unwrap();
-        let new = Cluster::in_regions(&["us"]);
-        let new = new.client();
+        let new_cluster = Cluster::in_regions(&["us"]);
+        let new = new_cluster.client();
         let options = RestoreOptions::default();
-        let (repository, progress) = (&destination.repository, Progress::default());
+        let repository = &destination.repository;
+        let progress = Progress::default();
         let restored = restore(&new, repository, last_copy, &options, &progress).await;
         assert_eq!(restored.unwrap().keys, 2);
         assert_eq!(contents(&new, &["far"]).await, expected);

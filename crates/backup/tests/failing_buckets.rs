@@ -48,7 +48,8 @@ impl<F: Fn(&Request) -> Option<Rejection> + Send + Sync> InProcessTransport for 
         request: Request,
         sender: oneshot::Sender<Response>,
     ) -> Result<(), String> {
-        let (client, rejection) = (self.client.for_commands(), (self.reject)(&request));
+        let client = self.client.for_commands();
+        let rejection = (self.reject)(&request);
         tokio::spawn(async move {
             let response = match rejection {
                 Some(rejection) => Response::Rejected(rejection),
@@ -157,8 +158,10 @@ impl Destination {
 }
 
 async fn create_with(client: &Client, bucket: &str, properties: &[(&str, &str)]) {
-    let properties = properties.iter();
-    let properties = Vec::from_iter(properties.map(|&(name, text)| (name.into(), text.into())));
+    let properties: Vec<_> = properties
+        .iter()
+        .map(|&(name, text)| (name.into(), text.into()))
+        .collect();
     create_bucket(client, bucket, &properties).await.unwrap();
 }
 
@@ -169,7 +172,8 @@ async fn put_into(client: &Client, buckets: &[&str]) {
 }
 
 async fn contents(client: &Client, bucket: &str) -> BTreeMap<String, Vec<u8>> {
-    let (bucket, mut all) = (client.bucket(bucket), BTreeMap::new());
+    let bucket = client.bucket(bucket);
+    let mut all = BTreeMap::new();
     for key in bucket.keys().await.unwrap() {
         let found = bucket.get(&key).await.unwrap().unwrap();
         all.insert(key, found.one().unwrap().data.to_vec());
@@ -186,8 +190,10 @@ fn only(bucket: &str) -> RestoreOptions {
 
 #[tokio::test]
 async fn with_a_node_down_only_the_buckets_that_need_it_are_missing() {
-    let (old, new) = (Cluster::start(3), Cluster::start(1));
-    let (client, new) = (old.client_at(1), new.client());
+    let old = Cluster::start(3);
+    let new = Cluster::start(1);
+    let client = old.client_at(1);
+    let new = new.client();
     create_with(&client, "b-single", &[("n", "1")]).await;
     create_with(&client, "c-strict", &[("pr", "all")]).await;
     put_into(&client, &["a", "z"]).await;
@@ -286,8 +292,10 @@ async fn a_failed_bucket_does_not_lower_the_read_quorum_of_others() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_backup_builds_on_one_whose_bucket_failed_halfway() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     let large = old.bucket("large");
     // With this many keys, the bucket is read partition by partition.
     for i in 0..600 {
@@ -326,8 +334,10 @@ async fn a_backup_builds_on_one_whose_bucket_failed_halfway() {
 
 #[tokio::test]
 async fn partial_backups_displace_neither_a_complete_one_nor_a_last_copy() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     put_into(&old, &["a", "z"]).await;
     let to = Destination::new();
     to.back_up(&old).await;
@@ -377,7 +387,8 @@ async fn partial_backups_are_retried_three_times_in_a_row() {
     let cluster = Cluster::start(1);
     let healthy = cluster.client();
     put_into(&healthy, &["a", "z"]).await;
-    let (to, failing) = (Destination::new(), without(&healthy, &["a"]));
+    let to = Destination::new();
+    let failing = without(&healthy, &["a"]);
     let mut schedule = Schedule::new(Duration::from_secs(3_600), None);
     for (client, minutes) in [
         (&failing, 5),
@@ -399,13 +410,16 @@ async fn partial_backups_are_retried_three_times_in_a_row() {
 
 #[tokio::test]
 async fn credentials_come_from_the_latest_backup_that_has_them() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     let own = old.for_commands().bucket(CLUSTER_BUCKET);
     let table = AccessTable::default().encode();
     own.put(ACCESS_KEY, table).await.unwrap();
     put_into(&old, &["a"]).await;
-    let (to, failing) = (Destination::new(), without(&old, &[CLUSTER_BUCKET]));
+    let to = Destination::new();
+    let failing = without(&old, &[CLUSTER_BUCKET]);
     let options = RestoreOptions {
         credentials: true,
         continues: true,
@@ -425,8 +439,10 @@ async fn credentials_come_from_the_latest_backup_that_has_them() {
 
 #[tokio::test]
 async fn a_bucket_that_cannot_be_created_or_has_keys_is_left_out() {
-    let (old, new) = (Cluster::start(3), Cluster::start(3));
-    let (old, client) = (old.client(), new.client_at(1));
+    let old = Cluster::start(3);
+    let new = Cluster::start(3);
+    let old = old.client();
+    let client = new.client_at(1);
     create_with(&old, "locks", &[("consistency", "linearizable")]).await;
     put_into(&old, &["a", "in-use", "locks", "z"]).await;
     let to = Destination::new();
@@ -468,9 +484,12 @@ async fn retry_hints_keep_the_new_name() {
 
 #[tokio::test]
 async fn a_restore_does_not_change_consistency() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
-    let (redis, linearizable) = (("kind", "redis"), ("consistency", "linearizable"));
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
+    let redis = ("kind", "redis");
+    let linearizable = ("consistency", "linearizable");
     create_with(&old, "locks", &[linearizable]).await;
     create_with(&old, "redis-0", &[redis, linearizable]).await;
     put_into(&old, &["locks", "plain", "z"]).await;
@@ -490,8 +509,10 @@ async fn a_restore_does_not_change_consistency() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_restore_creates_a_dropped_bucket_but_fails_one_that_is_dropped_meanwhile() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new) = (old.client(), new.client());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
     create_with(&old, "dropped", &[("kind", "lww")]).await;
     put_into(&old, &["dropped", "implicit", "z"]).await;
     old.bucket("implicit").put("other", "v").await.unwrap();
@@ -526,11 +547,15 @@ fn racing(client: &Client, race: impl AsyncFn(u32) + Send + Sync + 'static) -> C
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_a_register_after_repeated_conflicts() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new, to) = (old.client(), new.client(), Destination::new());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
+    let to = Destination::new();
     let source = old.ensure_bucket("b").kind(Kind::Map).await.unwrap();
     source.map("k").register("by").set("backup").await.unwrap();
-    let (backup, bucket) = (to.back_up(&old).await, new.bucket("b"));
+    let backup = to.back_up(&old).await;
+    let bucket = new.bucket("b");
     let client = racing(&new, async move |attempt| {
         let field = if attempt < 3 { "other" } else { "by" };
         bucket.map("k").register(field).set("client").await.unwrap();
@@ -544,11 +569,15 @@ async fn a_restore_keeps_a_register_after_repeated_conflicts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_the_expiry_of_a_value_created_after_its_read() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new, to) = (old.client(), new.client(), Destination::new());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
+    let to = Destination::new();
     let source = old.ensure_bucket("b").kind(Kind::Counter).await.unwrap();
     source.counter("k").add(41).await.unwrap();
-    let (backup, bucket) = (to.back_up(&old).await, new.bucket("b"));
+    let backup = to.back_up(&old).await;
+    let bucket = new.bucket("b");
     let client = racing(&new, async move |attempt| {
         if attempt == 0 {
             let hour = Duration::from_secs(3600);
@@ -565,7 +594,8 @@ async fn a_restore_keeps_the_expiry_of_a_value_created_after_its_read() {
 #[tokio::test]
 async fn a_continued_restore_rejects_the_totals_that_it_cannot_merge() {
     let cluster = Cluster::start(1);
-    let (client, to) = (cluster.client(), Destination::new());
+    let client = cluster.client();
+    let to = Destination::new();
     let bucket = client.ensure_bucket("b").kind(Kind::Counter).await.unwrap();
     bucket.counter("same").add(41).await.unwrap();
     bucket.counter("differs").add(41).await.unwrap();
@@ -582,8 +612,11 @@ async fn a_continued_restore_rejects_the_totals_that_it_cannot_merge() {
 
 #[tokio::test]
 async fn a_restore_can_be_continued_after_its_credentials_failed() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (old, new, to) = (old.client(), new.client(), Destination::new());
+    let old = Cluster::start(1);
+    let new = Cluster::start(1);
+    let old = old.client();
+    let new = new.client();
+    let to = Destination::new();
     let own = old.for_commands().bucket(CLUSTER_BUCKET);
     let table = AccessTable::default().encode();
     own.put(ACCESS_KEY, table).await.unwrap();

@@ -7,8 +7,8 @@ use thiserror::Error;
 
 use crate::{Dot, DotRange, DotSet};
 
-/// The exact dots that a client has read of one key. A put or delete with this context removes
-/// these dots and no others.
+/// The exact set of dots that a client has read for one key. A put or delete with this context
+/// removes only these dots.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Context {
     /// In ascending order, without duplicates.
@@ -48,7 +48,7 @@ impl Context {
     }
 }
 
-/// The key with which the nodes of a cluster authenticate the contexts that they give to clients.
+/// The cluster-wide MAC key that authenticates the contexts returned to clients.
 ///
 /// All nodes derive it from the cluster's secret, which is created with the cluster. Each context
 /// contains the id of that secret, so that the secret can be replaced while old contexts are still
@@ -74,7 +74,7 @@ pub enum ContextError {
          returned context"
     )]
     Foreign,
-    /// The context was altered, or was given out for another key.
+    /// The context was altered, or was issued for another key.
     #[error(
         "invalid causal context: altered or issued for another key; read the key again and use \
          the returned context"
@@ -82,7 +82,7 @@ pub enum ContextError {
     Forged,
 }
 
-/// The format of sealed contexts.
+/// The format version of sealed contexts.
 const FORMAT: u8 = 1;
 const MAC_LEN: usize = 16;
 
@@ -105,11 +105,11 @@ impl ContextKey {
         u32::from_be_bytes(self.id)
     }
 
-    /// Seals a context into the bytes that a client gets. The caller has encoded it as `body`.
+    /// Seals an encoded context (`body`) into the opaque token that a client receives.
     ///
-    /// The result has the format, the id of the secret, the body and a MAC. The MAC is a keyed
-    /// blake3 hash over the other fields, the bucket and the key. `bucket` is any identifier of the
-    /// bucket. Pass the same one to [`ContextKey::open`].
+    /// The token consists of the format version, the secret's id, the body and a MAC. The MAC is a
+    /// keyed BLAKE3 hash over the other fields, the bucket and the key. `bucket` can be any bucket
+    /// identifier, as long as [`ContextKey::open`] gets the same one.
     #[must_use]
     pub fn seal(&self, bucket: impl AsRef<[u8]>, key: &[u8], body: &[u8]) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + self.id.len() + body.len() + MAC_LEN);
@@ -138,8 +138,7 @@ impl ContextKey {
         if head_and_body[1..5] != self.id {
             return Err(ContextError::Foreign);
         }
-        // Compare in constant time. blake3::Hash would do that too, but only a part of the hash is
-        // kept.
+        // Compare in constant time. `blake3::Hash` does that too, but the MAC is a truncated hash.
         let expected = self.mac(bucket.as_ref(), key, head_and_body);
         let differing = expected.iter().zip(mac).fold(0, |d, (a, b)| d | (a ^ b));
         if differing != 0 {

@@ -13,11 +13,11 @@ pub struct Digest(pub [u8; 16]);
 impl Digest {
     /// The digest of a record without live values.
     #[must_use]
-    pub fn of_nothing() -> Self {
+    pub fn empty() -> Self {
         Digest([0; 16])
     }
 
-    /// The digest of a record with the same values, of which those with these dots lack their data.
+    /// Returns the digest of the same record if the values with these dots have no payload.
     #[must_use]
     pub fn lacking(self, dots: &DotSet) -> Self {
         if dots.is_empty() {
@@ -26,16 +26,17 @@ impl Digest {
         self.plus(XxHash3_128::oneshot(&dots.encode()))
     }
 
-    /// The digest after the record has lost the `old` siblings and gained the `new` ones.
+    /// Returns the digest after replacing the `old` siblings with the `new` ones.
     #[must_use]
     pub fn updated(self, old: &[Sibling], new: &[Sibling]) -> Self {
-        let [old, new] = [old, new].map(|all| sum(all.iter().map(|s| (s.range.dot, &s.expiry))));
-        self.plus(new.wrapping_sub(old))
+        let old_sum = sum(old.iter().map(|s| (s.range.dot, &s.expiry)));
+        let new_sum = sum(new.iter().map(|s| (s.range.dot, &s.expiry)));
+        self.plus(new_sum.wrapping_sub(old_sum))
     }
 
-    /// The digest of these distinct dots.
+    /// Computes the digest of these dots, which must be distinct.
     pub(crate) fn of<'a>(values: impl Iterator<Item = (Dot, &'a Expiry)>) -> Self {
-        Digest::of_nothing().plus(sum(values))
+        Digest::empty().plus(sum(values))
     }
 
     fn plus(self, hash: u128) -> Self {

@@ -5,13 +5,13 @@ use std::fmt;
 
 /// The part of a dot that identifies the vnode that generated it, and the vnode's epoch.
 ///
-/// A vnode takes a new random 128-bit actor when it generates its first dot after each open of the
-/// store, clean or not (rule R1). Two epochs of a vnode therefore never share a counter.
+/// A vnode picks a new random 128-bit actor for its first dot after each restart, clean or not
+/// (rule R1). Two epochs of a vnode therefore never share a counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor(pub u128);
 
 impl fmt::Display for Actor {
-    /// Writes the first 32 bits in hexadecimal, which is enough to tell a few actors apart in a
+    /// Writes the first 32 bits in hexadecimal, which is enough to distinguish a few actors in a
     /// table.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}", (self.0 >> 96) as u32)
@@ -49,17 +49,16 @@ impl fmt::Debug for Dot {
 /// A dot with its range `(after, dot.counter]`. The range contains other counters of the same
 /// actor, but none of them belongs to this key.
 ///
-/// One counter serves all keys of a vnode, so the dots of one actor on one key have gaps between
-/// them. The vnode that generates a dot remembers its previous dot on the key and stores that as
-/// `after`. The ranges of successive removed dots then touch each other. A million overwrites of a
-/// key by one actor need only a single interval of tombstones (rule R15). If the vnode does not
-/// remember its previous dot, it sets `after` to `counter - 1`. That covers less, but it is still
-/// correct.
+/// All keys of a vnode share one counter, so an actor's dots on a single key are not consecutive.
+/// The vnode that generates a dot stores its previous counter for that key in `after`. The ranges
+/// of successive removed dots are then adjacent, and a million overwrites by one actor need only a
+/// single tombstone interval (rule R15). If the previous dot is unknown, `after` is `counter - 1`,
+/// which covers less but is still correct.
 ///
 /// `after` must never be *less* than the previous dot, because a client that overwrites this dot
-/// would then remove the previous one too. The vnode therefore takes `after` only from what its
-/// current actor epoch holds in memory. It never takes `after` from a record, because the disk may
-/// have lost that record, and only a part of its tombstones may have been restored.
+/// would then remove the previous one too. The vnode therefore takes `after` only from the
+/// in-memory state of its current actor. It never uses a stored record, because the disk may have
+/// lost that record, and only some of its tombstones may have been restored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DotRange {
     /// The dot.

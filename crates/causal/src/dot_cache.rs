@@ -11,8 +11,8 @@ use crate::{Dot, DotRange};
 /// entry is not safe, so pass the last dot of every write to [`insert`](Self::insert) or
 /// [`update`](Self::update).
 ///
-/// The replacement is random, because LRU would always miss if clients cycle through more keys than
-/// the cache holds.
+/// Eviction is random, because LRU would always miss if clients cycle through more keys than the
+/// cache holds.
 ///
 /// ```
 /// use quorate_causal::{Actor, Dot, DotCache};
@@ -34,7 +34,7 @@ pub struct DotCache {
 type Hash = [u32; 3];
 
 impl DotCache {
-    /// The memory of one entry, in bytes: 20 bytes in a B-tree whose nodes are over half full.
+    /// The memory usage per entry: 20 bytes in a B-tree whose nodes are over half full.
     pub const ENTRY_BYTES: usize = 40;
 
     /// An empty cache that grows to at most about `bytes_max` bytes.
@@ -46,7 +46,7 @@ impl DotCache {
         }
     }
 
-    /// The range of a new dot of this key.
+    /// Returns the range for a new dot on `key`.
     #[must_use]
     pub fn range(&self, key: &[u8], dot: Dot) -> DotRange {
         match self.counters.get(&hash(key, dot)) {
@@ -60,7 +60,7 @@ impl DotCache {
         let hash = hash(key, dot);
         self.counters.insert(hash, dot.counter);
         if self.counters.len() > self.entries_max {
-            // The successor in the order of hashes is a random key.
+            // The successor in hash order is effectively a random key.
             match self.counters.range(hash..).nth(1) {
                 Some((&victim, _)) => self.counters.remove_entry(&victim),
                 None => self.counters.pop_first(),
@@ -91,11 +91,12 @@ mod tests {
     use super::*;
     use crate::Actor;
 
-    /// Writes these keys in turn, 20 times. Returns the hits of the last round.
-    fn hits(cache: &mut DotCache, actor: u128, keys: u64) -> u64 {
+    /// Writes `keys` keys round-robin for 20 rounds. Returns the cache hits of the last round.
+    fn count_hits(cache: &mut DotCache, actor: u128, keys: u64) -> u64 {
         let mut hits = 0;
         for counter in 1..=20 * keys {
-            let (actor, key) = (Actor(actor), (counter % keys).to_le_bytes());
+            let actor = Actor(actor);
+            let key = (counter % keys).to_le_bytes();
             let range = cache.range(&key, Dot { actor, counter });
             assert!(
                 range.after + keys >= counter,
@@ -110,9 +111,9 @@ mod tests {
     #[test]
     fn the_cache_is_bounded_and_follows_the_active_keys() {
         let mut cache = DotCache::new(1_000 * DotCache::ENTRY_BYTES);
-        assert_eq!(hits(&mut cache, 1, 1_000), 1_000);
-        assert!(hits(&mut cache, 2, 1_200) > 600);
-        assert_eq!(hits(&mut cache, 3, 500), 500);
+        assert_eq!(count_hits(&mut cache, 1, 1_000), 1_000);
+        assert!(count_hits(&mut cache, 2, 1_200) > 600);
+        assert_eq!(count_hits(&mut cache, 3, 500), 500);
         assert_eq!(cache.counters.len(), 1_000);
     }
 }

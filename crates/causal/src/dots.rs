@@ -1,11 +1,12 @@
-//! Version vectors with gaps: sets of write ids (dots), as intervals of counters for each actor.
+//! Version vectors with gaps: sets of write ids (dots), stored as counter intervals per actor.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::{Actor, Dot, DotRange};
 
-/// Fewer intervals than this are added or removed one by one. For many, that takes quadratic time.
+/// Fewer intervals than this are added or removed one by one. Larger sets take a single pass, to
+/// avoid quadratic time.
 const FEW_INTERVALS: usize = 8;
 
 /// A set of counters, stored as disjoint intervals in ascending order. No two intervals touch.
@@ -76,8 +77,11 @@ impl IntervalSet {
     /// Adds everything in `other`. Returns whether any of it was new.
     pub fn join(&mut self, other: &IntervalSet) -> bool {
         if other.len() < FEW_INTERVALS {
-            let theirs = other.iter();
-            return theirs.fold(false, |any, (first, last)| any | self.insert(first, last));
+            let mut grew = false;
+            for (first, last) in other.iter() {
+                grew |= self.insert(first, last);
+            }
+            return grew;
         }
         // The stable sort merges two ascending runs in linear time.
         let mut all = [&self.intervals[..], &other.intervals].concat();
@@ -92,8 +96,10 @@ impl IntervalSet {
     /// Whether this set contains every counter of `other`.
     #[must_use]
     pub fn covers(&self, other: &IntervalSet) -> bool {
-        let mut intervals = other.intervals.iter();
-        intervals.all(|&(first, last)| self.covers_interval(first, last))
+        other
+            .intervals
+            .iter()
+            .all(|&(first, last)| self.covers_interval(first, last))
     }
 
     /// Whether every counter of `first..=last` is in the set.
@@ -127,68 +133,76 @@ impl IntervalSet {
     /// Removes every counter of `other`. Returns whether any of them was in the set.
     pub fn subtract(&mut self, other: &IntervalSet) -> bool {
         if other.len() < FEW_INTERVALS {
-            return other
-                .iter()
-                .fold(false, |any, (first, last)| any | self.remove(first, last));
+            let mut shrank = false;
+            for (first, last) in other.iter() {
+                shrank |= self.remove(first, last);
+            }
+            return shrank;
         }
         // Walk through both sets once. Removing many intervals one by one would move the remaining
         // ones each time.
-        let (mut left, mut theirs) = (IntervalSet::default(), other.iter().peekable());
+        let mut remaining = IntervalSet::default();
+        let mut removed = other.iter().peekable();
         for (mut first, last) in self.iter() {
-            let mut is_left = true;
-            while let Some((from, to)) = theirs.peek().copied().filter(|(from, _)| *from <= last) {
+            let mut has_remainder = true;
+            while let Some((from, to)) = removed.peek().copied().filter(|(from, _)| *from <= last) {
                 if first < from {
-                    left.insert(first, from - 1);
+                    remaining.insert(first, from - 1);
                 }
                 if to >= last {
-                    is_left = false;
+                    has_remainder = false;
                     break; // It may extend into the next interval.
                 }
                 first = first.max(to + 1);
-                theirs.next();
+                removed.next();
             }
-            if is_left {
-                left.insert(first, last);
+            if has_remainder {
+                remaining.insert(first, last);
             }
         }
-        let shrank = left != *self;
-        *self = left;
+        let shrank = remaining != *self;
+        *self = remaining;
         shrank
     }
 
     /// The intersection of both sets.
     #[must_use]
     pub fn intersection(&self, other: &IntervalSet) -> IntervalSet {
-        let (mut mine, mut theirs) = (self.iter().peekable(), other.iter().peekable());
+        let mut left = self.iter().peekable();
+        let mut right = other.iter().peekable();
         let mut both = IntervalSet::default();
-        while let (Some((a, b)), Some((c, d))) = (mine.peek().copied(), theirs.peek().copied()) {
+        while let (Some((a, b)), Some((c, d))) = (left.peek().copied(), right.peek().copied()) {
             if a.max(c) <= b.min(d) {
                 both.insert(a.max(c), b.min(d));
             }
             if b <= d {
-                mine.next();
+                left.next();
             } else {
-                theirs.next();
+                right.next();
             }
         }
         both
     }
 
-    /// The lowest interval that has a counter from `from` on, without the counters before `from`.
+    /// Returns the first interval with a counter of at least `from`, clipped to start at `from`.
     pub(crate) fn next_interval(&self, from: u64) -> Option<(u64, u64)> {
-        let at = self.intervals.partition_point(|&(_, last)| last < from);
-        let (first, last) = self.intervals.get(at)?;
+        let index = self.intervals.partition_point(|&(_, last)| last < from);
+        let (first, last) = self.intervals.get(index)?;
         Some((from.max(*first), *last))
     }
 
-    /// The lower half of the intervals, the first counter of the upper half, and the upper half.
-    /// The set must not be empty.
-    pub(crate) fn halves(&self) -> (IntervalSet, u64, IntervalSet) {
+    /// Splits the intervals in two. Returns the lower half, the first counter of the upper half,
+    /// and the upper half. The set must not be empty.
+    pub(crate) fn split_in_half(&self) -> (IntervalSet, u64, IntervalSet) {
         let (lower, upper) = self.intervals.split_at(self.len() / 2);
-        let set = |half: &[(u64, u64)]| IntervalSet {
-            intervals: half.to_vec(),
+        let middle = upper[0].0;
+        let lower = IntervalSet {
+            intervals: lower.to_vec(),
         };
-        (set(lower), upper[0].0, set(upper))
+        let upper = IntervalSet {
+            intervals: upper.to_vec(),
+        };
+        (lower, middle, upper)
     }
 
     /// The greatest counter, or `None` if the set is empty.
@@ -229,8 +243,8 @@ impl fmt::Debug for IntervalSet {
     }
 }
 
-/// A set of dots: intervals of counters for each actor. The tombstones of a record are such a
-/// set. For the clock of a vnode, see [`PagedDotSet`](crate::PagedDotSet).
+/// A set of dots, stored as counter intervals per actor. Records use it for their tombstones. For a
+/// vnode's dot clock, see [`PagedDotSet`](crate::PagedDotSet).
 #[derive(Clone, PartialEq, Eq, Default, Hash)]
 pub struct DotSet {
     /// Invariant: every actor in the map has at least one interval.
@@ -286,7 +300,7 @@ impl DotSet {
         other.actors.iter().all(|(actor, intervals)| {
             self.actors
                 .get(actor)
-                .is_some_and(|mine| mine.covers(intervals))
+                .is_some_and(|own| own.covers(intervals))
         })
     }
 
@@ -303,8 +317,8 @@ impl DotSet {
     pub fn intersection(&self, other: &DotSet) -> DotSet {
         let mut both = DotSet::new();
         for (actor, intervals) in &self.actors {
-            if let Some(theirs) = other.actors.get(actor) {
-                both.set_intervals(*actor, intervals.intersection(theirs));
+            if let Some(other_intervals) = other.actors.get(actor) {
+                both.set_intervals(*actor, intervals.intersection(other_intervals));
             }
         }
         both
@@ -313,12 +327,12 @@ impl DotSet {
     /// Removes every dot of `other`. Returns whether any of them was in the set.
     pub fn subtract(&mut self, other: &DotSet) -> bool {
         let mut shrank = false;
-        for (actor, theirs) in &other.actors {
-            let Some(mine) = self.actors.get_mut(actor) else {
+        for (actor, removed) in &other.actors {
+            let Some(own) = self.actors.get_mut(actor) else {
                 continue;
             };
-            shrank |= mine.subtract(theirs);
-            if mine.is_empty() {
+            shrank |= own.subtract(removed);
+            if own.is_empty() {
                 self.actors.remove(actor);
             }
         }
@@ -340,7 +354,7 @@ impl DotSet {
         }
     }
 
-    /// The actors with their intervals, in ascending order of the actors.
+    /// Iterates over the actors and their intervals, in ascending actor order.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, &IntervalSet)> + '_ {
         self.actors
             .iter()
@@ -378,7 +392,8 @@ impl FromIterator<Dot> for DotSet {
     }
 }
 
-/// Takes O(n log n) time in any order. Repeated inserts are quadratic unless their counters ascend.
+/// Takes O(n log n) time for any input order, whereas inserting unsorted ranges one by one is
+/// quadratic.
 impl FromIterator<DotRange> for DotSet {
     fn from_iter<T: IntoIterator<Item = DotRange>>(ranges: T) -> Self {
         let mut ranges: Vec<DotRange> = ranges.into_iter().collect();

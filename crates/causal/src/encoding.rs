@@ -5,7 +5,7 @@
 //! a write. Its range also covers the preceding counters that belong to other keys, so that
 //! tombstones coalesce into intervals. A record consists of these parts, in this order:
 //!
-//! - the format (1 byte), whose highest bit says whether the record is self-contained
+//! - the format (1 byte), whose highest bit is set if the record is self-contained
 //! - the number of siblings
 //! - for each sibling, its dot with its range and the length of its payload
 //! - the tombstones
@@ -15,11 +15,11 @@
 //! unsigned LEB128. Each record has exactly one encoding, so that equal records are equal bytes:
 //! the decoder rejects entries that are out of order or duplicated.
 //!
-//! If any value has an expiry time, the record uses another format. In that format each payload
-//! length is followed by the expiry time: how often it was shortened, and its end plus 1, or 0 if
-//! the value does not expire. Records without expiry times therefore do not pay for them. For the
-//! expiry time of a CRDT, an id of that CRDT follows in the same form, and the time when
-//! the expiry time was first set.
+//! A record in which any value has an expiry time uses a separate format, so that other records do
+//! not pay for the feature. In that format, each payload length is followed by the expiry time: the
+//! number of times it was shortened, and its deadline plus 1 (0 if the value does not expire). A
+//! sibling that stores a CRDT's expiry time also has the CRDT's name, in the same form, and the
+//! time at which the expiry was first set.
 //!
 //! A record with many values, such as a set, is run-length encoded. After the number of siblings,
 //! it has each actor, the number of its values and, for each value:
@@ -27,7 +27,7 @@
 //! - the difference between its counter and the previous one
 //! - its dot range
 //! - the length of its payload. If the record has expiry times, the length is doubled, and its
-//!   lowest bit says that an expiry time follows because it differs from the previous one.
+//!   lowest bit is set if an expiry time follows because it differs from the previous one.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -41,13 +41,13 @@ use crate::{
 /// Why bytes could not be decoded: they are truncated or corrupt, or a newer release wrote them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum DecodeError {
-    /// The bytes end before the announced length.
+    /// The input is shorter than its encoded length.
     #[error("truncated")]
     Truncated,
     /// The format is not known to this build.
     #[error("unsupported format {0} (supported: {PLAIN} to {MANY_WITH_EXPIRIES})")]
     Format(u8),
-    /// The bytes contain something that the encoder never writes.
+    /// The input is not something that the encoder can produce.
     #[error("non-canonical encoding: {0}")]
     NotCanonical(&'static str),
 }
@@ -69,17 +69,17 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let payloads: usize = self.live().iter().map(|s| s.payload.len()).sum();
-        let each = if self.live().len() < MANY_VALUES {
+        let header_bytes = if self.live().len() < MANY_VALUES {
             32
         } else {
             8
         };
         let mut out = BytesMut::with_capacity(
-            payloads + 64 + self.live().len() * each + self.tombstones().actors() * 32,
+            payloads + 64 + self.live().len() * header_bytes + self.tombstones().actors() * 32,
         );
         let has_expiries = self.live().iter().any(|s| s.expiry.has_any());
         if self.live().len() >= MANY_VALUES {
-            put_many(&mut out, self.live(), has_expiries);
+            put_run_length_headers(&mut out, self.live(), has_expiries);
         } else {
             out.put_u8(if has_expiries { WITH_EXPIRIES } else { PLAIN });
             put_varint(&mut out, self.live().len() as u64);
@@ -106,12 +106,12 @@ impl Record {
     /// # Errors
     /// If [`Record::encode`] cannot have written these bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
-        let (heads, tombstones, mut at) = checked_parts(bytes)?;
-        let live = heads
+        let (headers, tombstones, mut offset) = decode_metadata(bytes)?;
+        let live = headers
             .into_iter()
             .map(|SiblingHeader { range, len, expiry }| {
-                let payload = bytes.slice(at..at + len as usize);
-                at += payload.len();
+                let payload = bytes.slice(offset..offset + len as usize);
+                offset += payload.len();
                 Sibling {
                     range,
                     payload,
@@ -122,9 +122,13 @@ impl Record {
         if bytes[0] & SELF_CONTAINED == 0 {
             return Ok(record);
         }
-        let why = "self-contained record without values or tombstones";
-        let record = Some(record.into_self_contained()).filter(Record::is_self_contained);
-        record.ok_or(DecodeError::NotCanonical(why))
+        let record = record.into_self_contained();
+        if !record.is_self_contained() {
+            return Err(DecodeError::NotCanonical(
+                "self-contained record without values or tombstones",
+            ));
+        }
+        Ok(record)
     }
 
     /// Computes the digest of an encoded record without reading its payloads. It leaves out values
@@ -134,16 +138,15 @@ impl Record {
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
     pub fn digest_of(bytes: &[u8], at_ms: u64) -> Result<Digest, DecodeError> {
-        let heads = Reader::new(bytes).heads()?;
-        let expiries = heads.iter().filter(|h| h.len == 0).map(|h| &h.expiry);
-        let expiries = ExpiryTable::new(expiries);
-        let shown = heads.iter();
-        let end = |h: &SiblingHeader| expiries.of(h.expiry.value_name(h.len == 0)).at_ms();
-        let is_expired = |h: &&SiblingHeader| {
-            h.len == NO_DATA.len() as u64 || end(h).is_some_and(|end| end <= at_ms)
+        let headers = Reader::new(bytes).headers()?;
+        let expiries = ExpiryTable::new(headers.iter().filter(|h| h.len == 0).map(|h| &h.expiry));
+        let is_expired = |header: &SiblingHeader| {
+            let name = header.expiry.value_name(header.len == 0);
+            header.len == NO_DATA.len() as u64
+                || expiries.get(name).at_ms().is_some_and(|end| end <= at_ms)
         };
-        let shown = shown.filter(|h| at_ms == 0 || !is_expired(h));
-        Ok(Digest::of(shown.map(|h| (h.range.dot, &h.expiry))))
+        let visible = headers.iter().filter(|h| at_ms == 0 || !is_expired(h));
+        Ok(Digest::of(visible.map(|h| (h.range.dot, &h.expiry))))
     }
 
     /// Whether an encoded record has any value, expired or not. Reads only its first bytes.
@@ -154,7 +157,7 @@ impl Record {
 
     /// The number of live values or items in an encoded record. 0 if it cannot be decoded.
     #[must_use]
-    pub fn count_of(bytes: &[u8]) -> usize {
+    pub fn decode_value_count(bytes: &[u8]) -> usize {
         let mut reader = Reader::new(bytes);
         let count = match reader.format() {
             Ok(PLAIN | WITH_EXPIRIES) => reader.count(19),
@@ -166,9 +169,9 @@ impl Record {
 
     /// The number of tombstone intervals in an encoded record. 0 if it cannot be decoded.
     #[must_use]
-    pub fn interval_count_of(bytes: &[u8]) -> usize {
+    pub fn decode_interval_count(bytes: &[u8]) -> usize {
         let mut reader = Reader::new(bytes);
-        let tombstones = reader.heads().and_then(|_| reader.dots());
+        let tombstones = reader.headers().and_then(|_| reader.dots());
         tombstones.map_or(0, |dots| dots.interval_count())
     }
 
@@ -184,30 +187,32 @@ impl Record {
         ) {
             return Ok(Vec::new());
         }
-        let heads = Reader::new(bytes).heads()?;
-        Ok(heads.iter().filter_map(|h| h.expiry.at_ms()).collect())
+        let headers = Reader::new(bytes).headers()?;
+        Ok(headers.iter().filter_map(|h| h.expiry.at_ms()).collect())
     }
 }
 
-/// The heads and the tombstones of an encoded record, and where its payloads begin.
-fn checked_parts(bytes: &[u8]) -> Result<(Vec<SiblingHeader>, DotSet, usize), DecodeError> {
+/// Validates an encoded record. Returns its sibling headers, its tombstones and the offset of its
+/// payloads.
+fn decode_metadata(bytes: &[u8]) -> Result<(Vec<SiblingHeader>, DotSet, usize), DecodeError> {
     let mut reader = Reader::new(bytes);
-    let (heads, tombstones) = (reader.heads()?, reader.dots()?);
-    let payloads_at = bytes.len() - reader.remaining();
-    for head in &heads {
-        if tombstones.contains(head.range.dot) {
+    let headers = reader.headers()?;
+    let tombstones = reader.dots()?;
+    let payload_offset = bytes.len() - reader.remaining();
+    for header in &headers {
+        if tombstones.contains(header.range.dot) {
             return Err(DecodeError::NotCanonical("tombstone for a live dot"));
         }
-        reader.bytes(head.len)?;
+        reader.bytes(header.len)?;
     }
     if reader.is_empty() {
-        Ok((heads, tombstones, payloads_at))
+        Ok((headers, tombstones, payload_offset))
     } else {
         Err(DecodeError::NotCanonical("trailing bytes"))
     }
 }
 
-/// The entry of one value at the start of an encoded record.
+/// The metadata of one sibling, stored at the start of an encoded record.
 struct SiblingHeader {
     range: DotRange,
     len: u64,
@@ -282,7 +287,7 @@ fn put_range(out: &mut BytesMut, range: &DotRange) {
 /// Appends an expiry time. [`Reader::expiry_time`] reads it.
 pub fn put_expiry_time(out: &mut BytesMut, time: ExpiryTime) {
     put_varint(out, time.shortened);
-    // The end of a value that does not expire becomes 0.
+    // `NEVER` wraps around to 0, which encodes in one byte.
     put_varint(out, time.end_ms.wrapping_add(1));
 }
 
@@ -294,7 +299,7 @@ fn put_expiry(out: &mut BytesMut, sibling: &Sibling) {
     }
 }
 
-fn put_many(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
+fn put_run_length_headers(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
     out.put_u8(if has_expiries {
         MANY_WITH_EXPIRIES
     } else {
@@ -307,7 +312,8 @@ fn put_many(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
         put_varint(out, siblings.len() as u64);
         let mut previous = 0;
         for sibling in siblings {
-            let (range, len) = (sibling.range, sibling.payload.len() as u64);
+            let range = sibling.range;
+            let len = sibling.payload.len() as u64;
             put_varint(out, range.dot.counter - previous);
             put_varint(out, range.dot.counter - range.after - 1);
             if !has_expiries {
@@ -318,7 +324,8 @@ fn put_many(out: &mut BytesMut, live: &[Sibling], has_expiries: bool) {
                 put_varint(out, len * 2 + 1);
                 put_expiry(out, sibling);
             }
-            (previous, time) = (range.dot.counter, sibling.expiry.time);
+            previous = range.dot.counter;
+            time = sibling.expiry.time;
         }
     }
 }
@@ -342,17 +349,19 @@ fn put_dots(out: &mut BytesMut, dots: &DotSet) {
 }
 
 /// Combines a dot with its range, given as the number of counters `before` the dot.
-fn range_of(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
-    let after = dot.counter.checked_sub(1);
-    let after = after.and_then(|c| c.checked_sub(before));
-    let after = after.ok_or(DecodeError::NotCanonical("dot range starts below 1"))?;
+fn checked_range(dot: Dot, before: u64) -> Result<DotRange, DecodeError> {
+    let after = dot
+        .counter
+        .checked_sub(1)
+        .and_then(|c| c.checked_sub(before))
+        .ok_or(DecodeError::NotCanonical("dot range starts below 1"))?;
     Ok(DotRange { dot, after })
 }
 
 /// Reads encoded bytes from front to back.
 ///
-/// It allocates at most a small multiple of the bytes that it was given, regardless of the lengths
-/// that they announce. If a method fails, the reader stays at the position that it had reached.
+/// Allocation is bounded by a small multiple of the input size, whatever lengths the input claims.
+/// A failed read does not rewind the reader.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -371,7 +380,7 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// The number of bytes that are not read yet.
+    /// The number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.rest.len()
@@ -441,7 +450,7 @@ impl<'a> Reader<'a> {
         let actor = self.actor()?;
         let counter = self.varint()?;
         let before = self.varint()?;
-        range_of(Dot { actor, counter }, before)
+        checked_range(Dot { actor, counter }, before)
     }
 
     /// Reads the format of a record.
@@ -449,28 +458,31 @@ impl<'a> Reader<'a> {
         Ok(self.byte()? & !SELF_CONTAINED)
     }
 
-    fn heads(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn headers(&mut self) -> Result<Vec<SiblingHeader>, DecodeError> {
         let format = self.format()?;
         let has_expiries = matches!(format, WITH_EXPIRIES | MANY_WITH_EXPIRIES);
-        let heads = match format {
-            PLAIN | WITH_EXPIRIES => self.few_heads(has_expiries)?,
-            MANY | MANY_WITH_EXPIRIES => self.many_heads(has_expiries)?,
+        let headers = match format {
+            PLAIN | WITH_EXPIRIES => self.plain_headers(has_expiries)?,
+            MANY | MANY_WITH_EXPIRIES => self.run_length_headers(has_expiries)?,
             format => return Err(DecodeError::Format(format)),
         };
-        if has_expiries && !heads.iter().any(|h| h.expiry.has_any()) {
+        if has_expiries && !headers.iter().any(|h| h.expiry.has_any()) {
             return Err(DecodeError::NotCanonical(
                 "missing expiry times in an expiring record",
             ));
         }
-        Ok(heads)
+        Ok(headers)
     }
 
-    fn few_heads(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn plain_headers(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
         let count = self.count(19)?;
-        let mut heads: Vec<SiblingHeader> = Vec::with_capacity(count);
+        let mut headers: Vec<SiblingHeader> = Vec::with_capacity(count);
         for _ in 0..count {
             let range = self.range()?;
-            if heads.last().is_some_and(|last| last.range.dot >= range.dot) {
+            if headers
+                .last()
+                .is_some_and(|last| last.range.dot >= range.dot)
+            {
                 return Err(DecodeError::NotCanonical("dots out of order"));
             }
             let len = self.varint()?;
@@ -479,14 +491,14 @@ impl<'a> Reader<'a> {
             } else {
                 Expiry::default()
             };
-            heads.push(SiblingHeader { range, len, expiry });
+            headers.push(SiblingHeader { range, len, expiry });
         }
         if count >= MANY_VALUES {
             return Err(DecodeError::NotCanonical(
                 "too many values for the record format",
             ));
         }
-        Ok(heads)
+        Ok(headers)
     }
 
     /// Reads the expiry of a sibling whose payload has `len` bytes.
@@ -499,11 +511,12 @@ impl<'a> Reader<'a> {
         Ok(expiry)
     }
 
-    /// Reads a payload length and a run-length encoded expiry. `time` is that of the previous
-    /// sibling.
+    /// Reads a payload length and a run-length encoded expiry. `time` is the previous sibling's
+    /// expiry time.
     fn len_and_expiry(&mut self, time: ExpiryTime) -> Result<(u64, Expiry), DecodeError> {
         let tagged = self.varint()?;
-        let (len, is_explicit) = (tagged / 2, tagged % 2 == 1);
+        let len = tagged / 2;
+        let is_explicit = tagged % 2 == 1;
         let expiry = if is_explicit {
             self.expiry(len)?
         } else {
@@ -515,10 +528,10 @@ impl<'a> Reader<'a> {
         Ok((len, expiry))
     }
 
-    /// Reads what [`put_expiry_time`] has written.
+    /// Reads an expiry time written by [`put_expiry_time`].
     ///
     /// # Errors
-    /// If the bytes end early, or a number is malformed.
+    /// If the input is truncated, or a number is malformed.
     pub fn expiry_time(&mut self) -> Result<ExpiryTime, DecodeError> {
         Ok(ExpiryTime {
             shortened: self.varint()?,
@@ -526,13 +539,16 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn many_heads(&mut self, has_expiries: bool) -> Result<Vec<SiblingHeader>, DecodeError> {
+    fn run_length_headers(
+        &mut self,
+        has_expiries: bool,
+    ) -> Result<Vec<SiblingHeader>, DecodeError> {
         let total = self.count(3)?;
-        let mut heads: Vec<SiblingHeader> = Vec::with_capacity(total);
+        let mut headers: Vec<SiblingHeader> = Vec::with_capacity(total);
         let mut time = ExpiryTime::default();
-        while heads.len() < total {
+        while headers.len() < total {
             let actor = self.actor()?;
-            if heads
+            if headers
                 .last()
                 .is_some_and(|last| last.range.dot.actor >= actor)
             {
@@ -542,40 +558,45 @@ impl<'a> Reader<'a> {
             if count == 0 {
                 return Err(DecodeError::NotCanonical("actor without values"));
             }
-            if count > total - heads.len() {
+            if count > total - headers.len() {
                 return Err(DecodeError::NotCanonical("more values than announced"));
             }
             let mut previous = 0u64;
             for _ in 0..count {
-                let (further, before) = (self.varint()?, self.varint()?);
-                let counter = previous.checked_add(further).filter(|_| further > 0);
-                let counter = counter.ok_or(DecodeError::NotCanonical("dots out of order"))?;
-                let range = range_of(Dot { actor, counter }, before)?;
+                let increment = self.varint()?;
+                let before = self.varint()?;
+                let counter = previous
+                    .checked_add(increment)
+                    .filter(|counter| *counter > previous)
+                    .ok_or(DecodeError::NotCanonical("dots out of order"))?;
+                let range = checked_range(Dot { actor, counter }, before)?;
                 let (len, expiry) = if has_expiries {
                     self.len_and_expiry(time)?
                 } else {
                     (self.varint()?, Expiry::default())
                 };
-                heads.push(SiblingHeader { range, len, expiry });
-                (previous, time) = (counter, expiry.time);
+                headers.push(SiblingHeader { range, len, expiry });
+                previous = counter;
+                time = expiry.time;
             }
         }
-        if heads.len() < MANY_VALUES {
+        if headers.len() < MANY_VALUES {
             Err(DecodeError::NotCanonical(
                 "too few values for the record format",
             ))
         } else {
-            Ok(heads)
+            Ok(headers)
         }
     }
 
-    /// Reads the number of elements that follow, each of which takes at least `each` bytes.
+    /// Reads the number of elements that follow, each of which takes at least `element_bytes`
+    /// bytes.
     ///
     /// # Errors
     /// If the remaining bytes cannot hold that many elements.
-    pub fn count(&mut self, each: usize) -> Result<usize, DecodeError> {
+    pub fn count(&mut self, element_bytes: usize) -> Result<usize, DecodeError> {
         let count = self.varint()?;
-        if count > (self.rest.len() / each) as u64 {
+        if count > (self.rest.len() / element_bytes) as u64 {
             return Err(DecodeError::Truncated);
         }
         Ok(count as usize)

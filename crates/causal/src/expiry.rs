@@ -1,26 +1,27 @@
 //! Expiry times (TTL) as a max-register CRDT, so that concurrent changes converge.
 //!
-//! The register is a pair: how often the TTL was shortened, and when the value expires. The greater
-//! pair wins.
+//! The register is a pair of the number of times the TTL was shortened and the deadline. The
+//! greater pair wins.
 
 use std::collections::BTreeMap;
 
-/// An earlier expiry time counts as a shortening only if it is at least this much earlier, in
-/// milliseconds. Nodes compute expiry times with their own clocks. So two extensions of the same
-/// length at almost the same time may differ by this much.
+/// The minimum amount by which a deadline must move forward to count as a shortening. Nodes compute
+/// deadlines with their own clocks, so two nearly simultaneous, equal extensions may differ by this
+/// much.
 const SHORTENING_MIN_MS: u64 = 100;
 
-/// The time of a value that does not expire.
+/// The deadline of a value that does not expire.
 const NEVER: u64 = u64::MAX;
 
-/// The expiry time of a value. If two nodes change it at the same time, the greater one counts.
+/// The expiry time of a value. The greater of two concurrent changes wins.
 ///
-/// So of two extensions, the longer one counts, and a shortening counts before an extension.
+/// The longer of two extensions therefore wins, and a shortening wins over an extension.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ExpiryTime {
-    /// How often it was shortened. Must come first, because the order is derived.
+    /// The number of times the TTL was shortened. Must be the first field, because `Ord` is
+    /// derived.
     pub(crate) shortened: u64,
-    /// In milliseconds since the Unix epoch, or [`NEVER`].
+    /// The deadline in milliseconds since the Unix epoch, or [`NEVER`].
     pub(crate) end_ms: u64,
 }
 
@@ -32,8 +33,8 @@ impl Default for ExpiryTime {
 }
 
 impl ExpiryTime {
-    /// The first expiry time of a value, in milliseconds since the Unix epoch. `None` if the value
-    /// does not expire.
+    /// Creates the initial expiry time of a value. `at_ms` is the deadline in milliseconds since
+    /// the Unix epoch, or `None` if the value does not expire.
     #[must_use]
     pub fn new(at_ms: Option<u64>) -> Self {
         ExpiryTime {
@@ -42,14 +43,14 @@ impl ExpiryTime {
         }
     }
 
-    /// In milliseconds since the Unix epoch. `None` if the value does not expire.
+    /// The deadline in milliseconds since the Unix epoch. `None` if the value does not expire.
     #[must_use]
     pub fn at_ms(self) -> Option<u64> {
         Some(self.end_ms).filter(|end| *end != NEVER)
     }
 
-    /// The expiry time after a client has set it to this time. The result is greater than the
-    /// present expiry time, or equal if the new time is hardly earlier.
+    /// Returns the expiry time after a client sets the deadline to `at_ms`. The result is greater
+    /// than `self`, or equal to it if the new deadline is the same or only marginally earlier.
     #[must_use]
     pub fn changed(self, at_ms: Option<u64>) -> Self {
         let end_ms = at_ms.unwrap_or(NEVER);
@@ -63,9 +64,9 @@ impl ExpiryTime {
         }
     }
 
-    /// The name of a value that is known by a number of at least 1, and not by its first expiry
-    /// time. Without an [expiry time](crate::Sibling::is_expiry) in its record, the value does not
-    /// expire.
+    /// Creates a CRDT name from a number of at least 1, instead of from the CRDT's first expiry
+    /// time. Such a CRDT expires only if its record has an [expiry
+    /// sibling](crate::Sibling::is_expiry).
     #[must_use]
     pub fn numbered(number: u64) -> Self {
         ExpiryTime {
@@ -74,36 +75,36 @@ impl ExpiryTime {
         }
     }
 
-    /// The number in the name of a value. `None` if it is known by its first expiry time.
+    /// The number of a [numbered](Self::numbered) name. `None` if the name is a first expiry time.
     #[must_use]
     pub fn number(self) -> Option<u64> {
         (self.end_ms == NEVER && self.shortened > 0).then_some(self.shortened)
     }
 
-    /// The name of a CRDT that had no expiry time and gets one now, if none of its key's
-    /// values is in `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
+    /// Returns the name for a CRDT that gets its first TTL after its creation: the lowest numbered
+    /// name that is not `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
-    pub fn name_without_ttl(used: impl Fn(ExpiryTime) -> bool) -> Self {
+    pub fn first_unused_name(used: impl Fn(ExpiryTime) -> bool) -> Self {
         let mut names = (1..).map(ExpiryTime::numbered);
         let unused = names.find(|name| !used(*name));
         unused.expect("a record has fewer values")
     }
 }
 
-/// When a value expires.
+/// The expiry metadata of a sibling.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expiry {
     pub(crate) time: ExpiryTime,
-    /// For the expiry time of a CRDT: the name of the value.
+    /// For a sibling that stores a CRDT's expiry time: the name of that CRDT.
     pub(crate) name: ExpiryTime,
-    /// For the expiry time of a CRDT: when it was first set, in milliseconds since the Unix
-    /// epoch. 0 for everything else.
+    /// For a sibling that stores a CRDT's expiry time: when it was first set, in milliseconds since
+    /// the Unix epoch. Otherwise 0.
     pub(crate) since_ms: u64,
 }
 
 impl Expiry {
-    /// The first expiry time of a value, in milliseconds since the Unix epoch. `None` if the value
-    /// does not expire.
+    /// Creates the initial expiry of a value. `at_ms` is the deadline in milliseconds since the
+    /// Unix epoch, or `None` if the value does not expire.
     #[must_use]
     pub fn first(at_ms: Option<u64>) -> Self {
         Expiry::of_item(ExpiryTime::new(at_ms))
@@ -118,8 +119,8 @@ impl Expiry {
         }
     }
 
-    /// The expiry time of the CRDT with this name, which was first set at the time
-    /// `since_ms`. Only for a sibling [that stores it](crate::Sibling::is_expiry).
+    /// Creates the expiry for the [expiry sibling](crate::Sibling::is_expiry) of the CRDT `name`.
+    /// `since_ms` is when that CRDT first got an expiry time.
     #[must_use]
     pub fn of_value(name: ExpiryTime, time: ExpiryTime, since_ms: u64) -> Self {
         Expiry {
@@ -135,8 +136,7 @@ impl Expiry {
         self.since_ms
     }
 
-    /// The expiry time. For an item of a CRDT, the expiry time of the whole value counts
-    /// instead, if the record contains it.
+    /// The expiry time. For a CRDT item, the record's expiry sibling overrides it, if there is one.
     #[must_use]
     pub fn time(&self) -> ExpiryTime {
         self.time
@@ -149,44 +149,44 @@ impl Expiry {
         self.time.at_ms()
     }
 
-    /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` says whether this
-    /// belongs to a sibling that stores the expiry time of a CRDT.
+    /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` is true for a sibling
+    /// that stores a CRDT's expiry time.
     pub(crate) fn value_name(&self, is_expiry: bool) -> ExpiryTime {
         if is_expiry { self.name } else { self.time }
     }
 
-    /// Whether this differs from the expiry of a value that never had an expiry time.
+    /// Whether the value has, or ever had, an expiry time.
     #[must_use]
     pub fn has_any(&self) -> bool {
         *self != Expiry::default()
     }
 
-    /// Whether the expiry time is past at time `at_ms`.
+    /// Whether the deadline has passed at time `at_ms`.
     #[must_use]
     pub fn is_over(&self, at_ms: u64) -> bool {
         self.at_ms().is_some_and(|end| end <= at_ms)
     }
 
-    /// Sets a new time. See [`ExpiryTime::changed`].
+    /// Sets a new deadline. See [`ExpiryTime::changed`].
     pub fn change(&mut self, at_ms: Option<u64>) {
         self.time = self.time.changed(at_ms);
     }
 
-    /// Merges the expiry of another copy of the same value. Returns whether this changed anything.
-    pub(crate) fn merge(&mut self, theirs: &Expiry) -> bool {
+    /// Merges another replica's expiry for the same value. Returns whether this changed anything.
+    pub(crate) fn merge(&mut self, other: &Expiry) -> bool {
         let before = *self;
-        self.time = self.time.max(theirs.time);
-        // Copies from correct nodes have the same `name` and `since_ms`.
-        self.name = self.name.max(theirs.name);
-        self.since_ms = self.since_ms.max(theirs.since_ms);
+        self.time = self.time.max(other.time);
+        // Correct replicas agree on `name` and `since_ms`.
+        self.name = self.name.max(other.name);
+        self.since_ms = self.since_ms.max(other.since_ms);
         *self != before
     }
 }
 
-/// The expiry times of the CRDTs in one record. With this index, one pass over the record
-/// finds when each item expires.
+/// An index of the CRDT expiry times in one record, so that a single pass over the record finds
+/// each item's deadline.
 pub(crate) struct ExpiryTable {
-    /// By the names of the values. If nodes have stored one several times, the greatest counts.
+    /// Keyed by CRDT name. If a name has several concurrent expiry times, the greatest wins.
     by_name: BTreeMap<ExpiryTime, ExpiryTime>,
 }
 
@@ -200,9 +200,9 @@ impl ExpiryTable {
         ExpiryTable { by_name }
     }
 
-    /// The expiry time of the value with this name. If there is none, the name itself is the expiry
+    /// Returns the expiry time of the CRDT `name`. Without an entry, the name itself is the expiry
     /// time.
-    pub(crate) fn of(&self, name: ExpiryTime) -> ExpiryTime {
+    pub(crate) fn get(&self, name: ExpiryTime) -> ExpiryTime {
         self.by_name.get(&name).copied().unwrap_or(name)
     }
 }

@@ -20,7 +20,7 @@
 //!     counter += 1;
 //!     let range = DotRange::single(Dot { actor: vnode, counter });
 //!     let written = Sibling { range, payload: value.into(), expiry: Expiry::default() };
-//!     record.merge(&Record::of_write(context, Some(written)));
+//!     record.merge(&Record::from_write(context, Some(written)));
 //! };
 //!
 //! put(&mut record, &Context::default(), "milk");

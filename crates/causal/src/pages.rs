@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
 
-/// The default size above which a page is split. A node writes a page for each dot that it adds. So
-/// with larger pages, copying a key would write more bytes than a put does. With smaller ones, a
-/// hole would need more memory: now it needs about four bytes.
+/// The default size above which a page is split. A node writes a page for each dot that it adds, so
+/// with larger pages, replicating a key would write more bytes than a put does. Smaller pages would
+/// need more memory per gap than the current four bytes or so.
 pub const PAGE_BYTES_MAX: usize = 80;
 
-/// Identifies a page: its actor, and its first counter. The first page of an actor has 0 instead.
+/// Identifies a page by its actor and its first counter. An actor's first page uses counter 0.
 pub type PageId = (Actor, u64);
 
-/// A set of dots that may have millions of holes, such as the clock of a vnode during a copy.
+/// A set of dots that may have millions of gaps, such as a vnode's dot clock during a transfer.
 ///
 /// The counters of each actor are divided into pages, like the leaves of a B-tree. Each page is a
-/// small encoded [`IntervalSet`]. Adding a dot changes at most three pages, and the set remembers
-/// which ones. So its owner can store each page in a row. An actor without holes has one page,
-/// however many dots it has.
+/// small encoded [`IntervalSet`]. Adding a dot changes at most three pages, and the set tracks
+/// these dirty pages, so that its owner can persist each page as a separate row. An actor without
+/// gaps needs one page, however many dots it has.
 ///
 /// ```
 /// use quorate_causal::{Actor, Dot, DotView, PagedDotSet};
@@ -35,7 +35,7 @@ pub type PageId = (Actor, u64);
 /// ```
 #[derive(Clone, Debug)]
 pub struct PagedDotSet {
-    /// Invariant: no page is empty, and there is a hole between any two pages.
+    /// Invariant: no page is empty, and there is a gap between any two pages.
     actors: BTreeMap<Actor, Pages>,
     changed: BTreeSet<PageId>,
     page_bytes_max: usize,
@@ -54,8 +54,8 @@ impl Default for PagedDotSet {
 type Pages = BTreeMap<u64, Box<[u8]>>;
 
 impl PagedDotSet {
-    /// From now on, a page that changes is split above this size, and not above
-    /// [`PAGE_BYTES_MAX`]. A page always has room for one interval.
+    /// Sets the size above which modified pages are split, in place of [`PAGE_BYTES_MAX`]. A page
+    /// always has room for one interval.
     pub fn split_above(&mut self, page_bytes: usize) {
         self.page_bytes_max = page_bytes;
     }
@@ -74,15 +74,15 @@ impl PagedDotSet {
             return false;
         }
         let pages = self.actors.entry(actor).or_default();
-        let start = start_of(pages, first);
+        let start = page_start_for(pages, first);
         let mut joined = IntervalSet::default();
         let touched = start..=last.saturating_add(1);
-        while let Some((&at, page)) = pages.range(touched.clone()).next() {
-            for (first, last) in intervals_of(page) {
+        while let Some((&page_start, page)) = pages.range(touched.clone()).next() {
+            for (first, last) in decode_intervals(page) {
                 joined.insert(first, last);
             }
-            pages.remove(&at);
-            self.changed.insert((actor, at));
+            pages.remove(&page_start);
+            self.changed.insert((actor, page_start));
         }
         joined.insert(first, last);
         self.store((actor, start), &joined);
@@ -98,12 +98,12 @@ impl PagedDotSet {
         }
     }
 
-    /// Makes a page of these intervals, or several if they are too many.
+    /// Stores these intervals as one page, or splits them recursively if they do not fit.
     fn store(&mut self, id: PageId, intervals: &IntervalSet) {
         let (actor, start) = id;
         let page = intervals.encode();
         if page.len() > self.page_bytes_max && intervals.len() > 1 {
-            let (left, middle, right) = intervals.halves();
+            let (left, middle, right) = intervals.split_in_half();
             self.store((actor, start), &left);
             return self.store((actor, middle), &right);
         }
@@ -112,13 +112,13 @@ impl PagedDotSet {
         self.changed.insert((actor, start));
     }
 
-    /// Adds a page that was stored. Load the pages of an actor in ascending order.
+    /// Loads a persisted page. An actor's pages must be loaded in ascending order.
     ///
-    /// The page may not fit its id, or overlap the earlier ones. Then its dots go into other pages,
-    /// and all of these count as changed.
+    /// If the page does not match its id or overlaps earlier pages, its dots are redistributed, and
+    /// all affected pages are marked as changed.
     ///
     /// # Errors
-    /// If the bytes are no encoded [`IntervalSet`]. Then nothing is added.
+    /// If the bytes are not an encoded [`IntervalSet`]. The set is then unchanged.
     pub fn load_page(&mut self, id: PageId, page: &[u8]) -> Result<(), DecodeError> {
         let (actor, start) = id;
         let intervals = IntervalSet::decode(page)?;
@@ -142,8 +142,8 @@ impl PagedDotSet {
         std::mem::take(&mut self.changed)
     }
 
-    /// Counts all pages as changed.
-    pub fn change_all(&mut self) {
+    /// Marks all pages as changed.
+    pub fn mark_all_changed(&mut self) {
         for (actor, pages) in &self.actors {
             let ids = pages.keys().map(|start| (*actor, *start));
             self.changed.extend(ids);
@@ -167,7 +167,7 @@ impl PagedDotSet {
     pub fn intervals(&self, actor: Actor) -> IntervalSet {
         let pages = self.actors.get(&actor).into_iter().flat_map(Pages::values);
         let mut all = IntervalSet::default();
-        for (first, last) in pages.flat_map(|page| intervals_of(page)) {
+        for (first, last) in pages.flat_map(|page| decode_intervals(page)) {
             all.insert(first, last);
         }
         all
@@ -187,21 +187,21 @@ impl PagedDotSet {
 impl DotView for PagedDotSet {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
         let pages = self.actors.get(&actor)?;
-        let later = pages.range(start_of(pages, from)..);
-        let mut intervals = later.flat_map(|(_, page)| intervals_of(page));
+        let later = pages.range(page_start_for(pages, from)..);
+        let mut intervals = later.flat_map(|(_, page)| decode_intervals(page));
         let (first, last) = intervals.find(|(_, last)| *last >= from)?;
         Some((first.max(from), last))
     }
 }
 
-/// The start of the page to which a counter belongs.
-fn start_of(pages: &Pages, counter: u64) -> u64 {
+/// Returns the start of the page that contains `counter`.
+fn page_start_for(pages: &Pages, counter: u64) -> u64 {
     let page = pages.range(..=counter).next_back();
     page.map_or(0, |(start, _)| *start)
 }
 
 /// Reads the intervals of a valid page, without allocating memory.
-fn intervals_of(page: &[u8]) -> impl Iterator<Item = (u64, u64)> + '_ {
+fn decode_intervals(page: &[u8]) -> impl Iterator<Item = (u64, u64)> + '_ {
     let mut reader = Reader::new(page);
     let _count = reader.varint();
     let mut last = 0;

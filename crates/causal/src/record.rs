@@ -9,12 +9,12 @@ use bytes::Bytes;
 use crate::expiry::ExpiryTable;
 use crate::{Actor, Context, Digest, Dot, DotRange, DotSet, DotView, Expiry, ExpiryTime};
 
-/// Up to this many siblings or tombstone intervals are merged by binary search. Each of them moves
-/// part of the vector, so more take a single pass over the record instead.
+/// Up to this many siblings or tombstone intervals are merged by binary search. Each such update
+/// shifts part of the vector, so larger merges make a single pass over the record instead.
 const POINT_UPDATES_MAX: usize = 4;
 
-/// The payload of an expired value whose data was deleted. It is less than the payload of any
-/// value, so a merge with a complete copy restores the data.
+/// The payload of an expired value whose data was deleted. It compares less than any real payload,
+/// so merging with a replica that still has the data restores it.
 pub const NO_DATA: &[u8] = &[0];
 
 /// One live value of a key, with the dot of the write that stored it.
@@ -31,18 +31,18 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    /// Whether this sibling only says when all values of its record expire. A value that consists
-    /// of many items, such as a set, has one expiry time for all of them.
+    /// Whether this sibling stores only the expiry time of its record. A value that consists of
+    /// many items, such as a set, has one expiry time for all of them.
     #[must_use]
     pub fn is_expiry(&self) -> bool {
         self.payload.is_empty()
     }
 
-    /// The name of the CRDT to which this sibling belongs: its first expiry time. So an item
-    /// that arrives late does not become a part of a newer value of the key.
+    /// The name of the CRDT to which this sibling belongs, which is the CRDT's first expiry time.
+    /// The name keeps a delayed item from becoming part of a newer value of the key.
     ///
-    /// If the value began without an expiry time, its items get a new name when a client sets one.
-    /// All nodes choose the same name, because they may do this at the same time.
+    /// If the CRDT was created without an expiry time, its items get a new name when a client sets
+    /// one. The choice is deterministic, because several nodes may make it concurrently.
     #[must_use]
     pub fn value_name(&self) -> ExpiryTime {
         self.expiry.value_name(self.is_expiry())
@@ -55,24 +55,24 @@ impl Sibling {
     }
 
     /// Whether the value has expired at time `at_ms`, in milliseconds since the Unix epoch. Pass 0
-    /// if the time is unknown: then no expiry time has passed. For an item of a CRDT, use
-    /// [`Record::expired`], because the expiry time of the whole record counts.
+    /// if the time is unknown, so that no deadline has passed. For a CRDT item, use
+    /// [`Record::expired`], which applies the expiry time of the whole record.
     #[must_use]
     pub fn is_expired(&self, at_ms: u64) -> bool {
         self.has_no_data() || self.expiry.is_over(at_ms)
     }
 
-    /// Merges another copy of the same sibling. Returns whether this changed anything.
-    fn merge(&mut self, theirs: &Sibling) -> bool {
-        let mut changed = self.expiry.merge(&theirs.expiry);
+    /// Merges another replica's version of this sibling. Returns whether this changed anything.
+    fn merge(&mut self, other: &Sibling) -> bool {
+        let mut changed = self.expiry.merge(&other.expiry);
         // Correct replicas have the same range for a dot. If the ranges differ, keep the longer
         // one.
-        if theirs.range.after < self.range.after {
-            self.range.after = theirs.range.after;
+        if other.range.after < self.range.after {
+            self.range.after = other.range.after;
             changed = true;
         }
-        if theirs.payload > self.payload {
-            self.payload = theirs.payload.clone();
+        if other.payload > self.payload {
+            self.payload = other.payload.clone();
             changed = true;
         }
         changed
@@ -113,13 +113,12 @@ pub struct MergeOutcome {
     pub removed: Vec<Dot>,
     /// Whether the record gained tombstones.
     pub gained_tombstones: bool,
-    /// Whether a sibling that was live before has another expiry time now, or its data again.
-    /// Between correct replicas, the dot range never changes. It is also set if the record has
-    /// become self-contained.
+    /// Whether an existing sibling got a new expiry time or had its data restored, or the record
+    /// became self-contained. Between correct replicas, a dot range never changes.
     pub altered: bool,
-    /// Only set by [`Record::admit`]: dots of incoming live values that this replica has already
-    /// seen, and that are not live here now. These values are delayed copies of removed ones, or
-    /// this replica has lost them. They were not added to the record. In ascending order.
+    /// The dots of incoming values that were rejected, because this replica has already seen them
+    /// and they are no longer live here. They are either delayed duplicates of removed values, or
+    /// values that this replica has lost. Ascending, and only set by [`Record::admit`].
     pub already_seen: Vec<Dot>,
 }
 
@@ -129,7 +128,7 @@ pub struct RecordDiff {
     /// The previous versions of the siblings that were removed or altered.
     pub old: Vec<Sibling>,
     /// The accepted delta: the added and altered siblings, and the new tombstone intervals. Merging
-    /// it into the previous record gives the present siblings and tombstones.
+    /// it into the previous record yields the current siblings and tombstones.
     pub delta: Record,
 }
 
@@ -149,7 +148,7 @@ impl Record {
     }
 
     /// Builds a record from its parts. Siblings that `tombstones` removes are dropped. If two
-    /// siblings have the same dot, the one with the greater payload stays.
+    /// siblings have the same dot, the one with the greater payload wins.
     #[must_use]
     pub fn from_parts(live: Vec<Sibling>, tombstones: DotSet) -> Self {
         let mut record = Record {
@@ -157,11 +156,11 @@ impl Record {
             tombstones,
             is_self_contained: false,
         };
-        record.take(live, &mut MergeOutcome::default());
+        record.merge_siblings(live, &mut MergeOutcome::default());
         record
     }
 
-    /// Builds a record from siblings in ascending order of their dots. None has a tombstone.
+    /// Builds a record from siblings that are sorted by dot and not covered by `tombstones`.
     pub(crate) fn from_sorted(live: Vec<Sibling>, tombstones: DotSet) -> Self {
         Record {
             live,
@@ -178,15 +177,15 @@ impl Record {
         self
     }
 
-    /// Whether the write of these values has carried all these tombstones. Then each replica with
-    /// the same values has the tombstones, too, or has purged them. So they need no garbage
-    /// collection (rule R14).
+    /// Whether the write that created these values also carried all of these tombstones. Every
+    /// replica with the same values then has the tombstones too, or has purged them, so they need
+    /// no garbage collection (rule R14).
     #[must_use]
     pub fn is_self_contained(&self) -> bool {
         self.is_self_contained
     }
 
-    /// Whether garbage collection must spread and purge the tombstones of this record.
+    /// Whether garbage collection must propagate and purge this record's tombstones.
     #[must_use]
     pub fn needs_purge(&self) -> bool {
         !self.tombstones.is_empty() && !self.is_self_contained
@@ -218,20 +217,20 @@ impl Record {
     /// The live value with this dot, if there is one.
     #[must_use]
     pub fn find(&self, dot: Dot) -> Option<&Sibling> {
-        let at = self.live.binary_search_by_key(&dot, |s| s.range.dot);
-        at.ok().map(|at| &self.live[at])
+        let index = self.live.binary_search_by_key(&dot, |s| s.range.dot);
+        index.ok().map(|index| &self.live[index])
     }
 
-    /// Each sibling of `other`, with this record's sibling of the same dot. For similar records,
-    /// this takes linear time.
+    /// Pairs each sibling of `other` with this record's sibling of the same dot, if any. For
+    /// similar records, this takes linear time.
     pub fn find_each<'a>(
         &'a self,
         other: &'a Record,
     ) -> impl Iterator<Item = (&'a Sibling, Option<&'a Sibling>)> {
         let mut next = 0;
-        other.live.iter().map(move |theirs| {
-            let at = seek(&self.live, theirs.range.dot, &mut next);
-            (theirs, at.map(|at| &self.live[at]))
+        other.live.iter().map(move |sibling| {
+            let index = seek(&self.live, sibling.range.dot, &mut next);
+            (sibling, index.map(|index| &self.live[index]))
         })
     }
 
@@ -261,11 +260,11 @@ impl Record {
         Digest::of(self.live.iter().map(|s| (s.range.dot, &s.expiry)))
     }
 
-    /// Returns the record that a write creates. It has tombstones for the dots of `context`. For a
-    /// put, it also has the new value. The coordinator merges this record into its own, and sends
-    /// it to the other replicas.
+    /// Returns the delta of a write: tombstones for the dots of `context` and, for a put, the new
+    /// value. The coordinator merges the delta into its own record and sends it to the other
+    /// replicas.
     #[must_use]
-    pub fn of_write(context: &Context, put: Option<Sibling>) -> Record {
+    pub fn from_write(context: &Context, put: Option<Sibling>) -> Record {
         Record::from_sorted(put.into_iter().collect(), context.removed())
     }
 
@@ -282,7 +281,7 @@ impl Record {
         if change.gained_tombstones {
             self.drop_removed(&incoming.tombstones, &mut change);
         }
-        self.take(incoming.live.iter().cloned(), &mut change);
+        self.merge_siblings(incoming.live.iter().cloned(), &mut change);
         self.merge_self_contained(incoming, &mut change);
         change
     }
@@ -290,24 +289,25 @@ impl Record {
     /// Merges another replica's record into this one. `seen` contains all dots that this vnode has
     /// seen, on any key. Unlike [`Record::merge`], this function rejects:
     ///
-    /// - A value whose dot was seen here and is not live any more. Either it was removed, and its
-    ///   tombstone may have been garbage-collected since. Or this replica has lost it, and only
+    /// - A value whose dot was seen here but is no longer live. Either it was removed, and its
+    ///   tombstone may have been garbage-collected since, or this replica has lost it, and only
     ///   [`Record::restore`] may bring it back (rule R3).
-    /// - Tombstones of values that were here and are not live. Otherwise they would travel back and
-    ///   forth between a replica that has purged them and one that has not (rule R14).
+    /// - Tombstones of values that were stored here and are no longer live. They would otherwise
+    ///   bounce between a replica that has purged them and one that has not (rule R14).
     ///
-    /// `own` contains the dots whose values were stored here. `seen` may contain further dots,
-    /// which this replica has adopted from the clocks of others. Tombstones of values that were
-    /// never here are kept, because nothing else would record their removal. A tombstone interval
-    /// is rejected only if every counter in it is in `own`, because the interval does not tell
-    /// which of its counters are dots of this key.
+    /// `own` contains the dots whose values were stored here. `seen` may also contain dots that
+    /// this replica has adopted from other replicas' clocks. Tombstones of values that were never
+    /// stored here are kept, because nothing else would record their removal. A tombstone interval
+    /// is rejected only if all its counters are in `own`, because it is unknown which of them
+    /// belong to this key.
     pub fn admit(
         &mut self,
         incoming: &Record,
         own: &dyn DotView,
         seen: &dyn DotView,
     ) -> MergeOutcome {
-        let (mut change, mut admitted) = (MergeOutcome::default(), DotSet::new());
+        let mut change = MergeOutcome::default();
+        let mut admitted = DotSet::new();
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {
                 if self.tombstones.covers_interval(actor, first, last) {
@@ -323,26 +323,32 @@ impl Record {
         if change.gained_tombstones {
             self.drop_removed(&admitted, &mut change);
         }
-        let absent = self.find_each(incoming).filter(|(_, mine)| mine.is_none());
-        let is_gone = |dot: &Dot| seen.contains(*dot) && !self.tombstones.contains(*dot);
-        let already_seen: Vec<Dot> = absent.map(|(s, _)| s.range.dot).filter(is_gone).collect();
-        let accepted = incoming.live.iter();
-        let accepted = accepted.filter(|s| already_seen.binary_search(&s.range.dot).is_err());
-        self.take(accepted.cloned(), &mut change);
+        let already_seen: Vec<Dot> = self
+            .find_each(incoming)
+            .filter(|(_, local)| local.is_none())
+            .map(|(sibling, _)| sibling.range.dot)
+            .filter(|dot| seen.contains(*dot) && !self.tombstones.contains(*dot))
+            .collect();
+        let accepted = incoming
+            .live
+            .iter()
+            .filter(|s| already_seen.binary_search(&s.range.dot).is_err());
+        self.merge_siblings(accepted.cloned(), &mut change);
         self.merge_self_contained(incoming, &mut change);
         change.already_seen = already_seen;
         change
     }
 
-    /// Like [`Record::admit`], and also returns the difference. Finding it takes time in proportion
-    /// to `incoming` and the siblings that it removes.
+    /// Like [`Record::admit`], but also returns the diff. Computing the diff takes time
+    /// proportional to `incoming` and the siblings that it removes.
     pub fn admit_with_diff(
         &mut self,
         incoming: &Record,
         own: &dyn DotView,
         seen: &dyn DotView,
     ) -> (MergeOutcome, RecordDiff) {
-        let (mut old, mut intervals) = (Vec::new(), Vec::new());
+        let mut old = Vec::new();
+        let mut intervals = Vec::new();
         for (actor, counters) in incoming.tombstones.iter() {
             for (first, last) in counters.iter() {
                 if !self.tombstones.covers_interval(actor, first, last) {
@@ -353,7 +359,7 @@ impl Record {
         }
         let differing = self
             .find_each(incoming)
-            .filter_map(|(theirs, mine)| mine.filter(|mine| *mine != theirs));
+            .filter_map(|(remote, local)| local.filter(|local| *local != remote));
         old.extend(differing.cloned());
 
         let outcome = self.admit(incoming, own, seen);
@@ -374,11 +380,11 @@ impl Record {
         (outcome, RecordDiff { old, delta })
     }
 
-    /// Moves the payload of a live sibling to its own allocation, so that it no longer keeps the
-    /// buffer alive from which it was decoded.
+    /// Moves the payload of a live sibling to its own allocation, so that it no longer pins the
+    /// buffer from which it was decoded.
     pub fn detach_payload(&mut self, dot: Dot) {
-        if let Ok(at) = self.live.binary_search_by_key(&dot, |s| s.range.dot) {
-            self.live[at].payload = Bytes::copy_from_slice(&self.live[at].payload);
+        if let Ok(index) = self.live.binary_search_by_key(&dot, |s| s.range.dot) {
+            self.live[index].payload = Bytes::copy_from_slice(&self.live[index].payload);
         }
     }
 
@@ -397,24 +403,24 @@ impl Record {
         start..start + within.count()
     }
 
-    /// Decides whether the record is self-contained after `incoming` has made this change.
+    /// Updates the self-contained flag after `incoming` was merged with the outcome `change`.
     fn merge_self_contained(&mut self, incoming: &Record, change: &mut MergeOutcome) {
         let dot = |s: &Sibling| s.range.dot;
         let has_same_dots = change.added.is_empty() && !change.gained_tombstones;
-        let stays = self.is_self_contained && has_same_dots;
+        let keeps_flag = self.is_self_contained && has_same_dots;
         let equals_incoming = incoming.is_self_contained
             && self.tombstones == incoming.tombstones
             && self.live.iter().map(dot).eq(incoming.live.iter().map(dot));
-        change.altered |= has_same_dots && !stays && equals_incoming;
-        self.is_self_contained = stays || equals_incoming;
+        change.altered |= has_same_dots && !keeps_flag && equals_incoming;
+        self.is_self_contained = keeps_flag || equals_incoming;
     }
 
-    /// Restores a value that this replica has lost, which [`Record::admit`] would reject. Call this
-    /// only for a value that was found to be alive (rule R3). Returns whether the value
-    /// was restored. It is not restored if this record already contains it or a tombstone for it.
+    /// Restores a lost value, which [`Record::admit`] would reject. Call this only for a value that
+    /// was confirmed to be live (rule R3). Returns `false` if the record already contains the value
+    /// or its tombstone.
     pub fn restore(&mut self, sibling: &Sibling) -> bool {
         let mut change = MergeOutcome::default();
-        self.take([sibling.clone()], &mut change);
+        self.merge_siblings([sibling.clone()], &mut change);
         self.is_self_contained &= change.added.is_empty();
         !change.added.is_empty()
     }
@@ -429,14 +435,14 @@ impl Record {
     pub fn purge(&mut self, confirmed: &DotSet) -> bool {
         let mut purged = DotSet::new();
         for (actor, intervals) in self.tombstones.iter() {
-            let Some(theirs) = confirmed.intervals(actor) else {
+            let Some(confirmed_intervals) = confirmed.intervals(actor) else {
                 continue;
             };
             for (first, last) in intervals.iter() {
-                let with_first = theirs
+                let confirmed_prefix = confirmed_intervals
                     .next_interval(first)
                     .filter(|(from, _)| *from == first);
-                if let Some((_, until)) = with_first {
+                if let Some((_, until)) = confirmed_prefix {
                     purged.insert_interval(actor, first, until.min(last));
                 }
             }
@@ -468,12 +474,17 @@ impl Record {
 
     /// Merges live siblings, and records in `change` what that changed. This takes one pass,
     /// however many siblings are new.
-    fn take(&mut self, siblings: impl IntoIterator<Item = Sibling>, change: &mut MergeOutcome) {
-        let (known, mut next) = (self.live.len(), 0);
+    fn merge_siblings(
+        &mut self,
+        siblings: impl IntoIterator<Item = Sibling>,
+        change: &mut MergeOutcome,
+    ) {
+        let known = self.live.len();
+        let mut next = 0;
         for sibling in siblings {
             let dot = sibling.range.dot;
             match seek(&self.live[..known], dot, &mut next) {
-                Some(at) => change.altered |= self.live[at].merge(&sibling),
+                Some(index) => change.altered |= self.live[index].merge(&sibling),
                 None if self.tombstones.contains(dot) => {}
                 None => {
                     self.live.push(sibling);
@@ -489,8 +500,8 @@ impl Record {
         if self.live.len() - known <= POINT_UPDATES_MAX && is_sorted(&self.live[known..]) {
             for end in known..self.live.len() {
                 let dot = self.live[end].range.dot;
-                let at = self.live[..end].partition_point(|s| s.range.dot < dot);
-                self.live[at..=end].rotate_right(1);
+                let index = self.live[..end].partition_point(|s| s.range.dot < dot);
+                self.live[index..=end].rotate_right(1);
             }
         } else {
             self.live.sort_by_key(|s| s.range.dot);
@@ -510,31 +521,31 @@ impl Record {
         self.live.iter().filter(|s| s.is_expiry())
     }
 
-    /// When each live sibling expires, in milliseconds since the Unix epoch, or `None` if it does
-    /// not.
+    /// Iterates over the live siblings with their deadlines, in milliseconds since the Unix epoch.
+    /// `None` means that a sibling does not expire.
     pub fn ends(&self) -> impl Iterator<Item = (&Sibling, Option<u64>)> {
         let expiries = ExpiryTable::new(self.expiries().map(|s| &s.expiry));
-        let live = self.live.iter();
-        live.map(move |s| (s, expiries.of(s.value_name()).at_ms()))
+        self.live
+            .iter()
+            .map(move |s| (s, expiries.get(s.value_name()).at_ms()))
     }
 
     /// The dots, with their ranges, of the values that have expired at time `at_ms`, in
     /// milliseconds since the Unix epoch.
     pub fn expired(&self, at_ms: u64) -> impl Iterator<Item = DotRange> + '_ {
-        let is_expired = move |(s, end): &(&Sibling, Option<u64>)| {
-            s.has_no_data() || end.is_some_and(|end| end <= at_ms)
-        };
-        self.ends().filter(is_expired).map(|(s, _)| s.range)
+        self.ends()
+            .filter(move |(s, end)| s.has_no_data() || end.is_some_and(|end| end <= at_ms))
+            .map(|(s, _)| s.range)
     }
 
-    /// Removes the live values with these dots, and writes no tombstones.
+    /// Removes the live values with these dots, without creating tombstones.
     pub fn drop_values(&mut self, dots: &DotSet) {
         let count = self.live.len();
         self.live.retain(|s| !dots.contains(s.range.dot));
         self.is_self_contained &= self.live.len() == count;
     }
 
-    /// Leaves out the values that have expired at time `at_ms`, for a response to a client.
+    /// Removes the values that have expired at time `at_ms`, for a response to a client.
     pub fn hide_expired(&mut self, at_ms: u64) {
         let mut expired = DotSet::new();
         for range in self.expired(at_ms) {
@@ -545,14 +556,14 @@ impl Record {
         }
     }
 
-    /// The siblings and tombstones of this record that `other` lacks, and the siblings whose
-    /// expiry times differ there, or whose data was deleted there.
+    /// Returns the siblings and tombstones that `other` lacks, including siblings for which `other`
+    /// has a different expiry time or has deleted the data.
     #[must_use]
     pub fn missing_in(&self, other: &Record) -> Record {
         let live = other
             .find_each(self)
-            .filter(|(s, theirs)| match theirs {
-                Some(theirs) => theirs.expiry != s.expiry || theirs.payload < s.payload,
+            .filter(|(s, remote)| match remote {
+                Some(remote) => remote.expiry != s.expiry || remote.payload < s.payload,
                 None => !other.tombstones.contains(s.range.dot),
             })
             .map(|(s, _)| s.clone())
@@ -560,12 +571,12 @@ impl Record {
         Record::from_sorted(live, other.tombstones.uncovered(&self.tombstones))
     }
 
-    /// The read repair for a replica that has replied with `stale`. This record is the merge of all
-    /// `replies`. The repair has what the replica [lacks](Record::missing_in). A value of a
+    /// Returns the read repair for a replica that replied with `stale`: everything that it
+    /// [lacks](Record::missing_in) of `self`, which is the merge of all `replies`. A value from a
     /// self-contained reply comes with all tombstones of that reply, because the replica may lose
     /// some of them before the repair arrives (rule R14).
     #[must_use]
-    pub fn repair_of<'a>(
+    pub fn read_repair_for<'a>(
         &self,
         stale: &Record,
         replies: impl Iterator<Item = &'a Record>,
@@ -591,6 +602,6 @@ fn seek(live: &[Sibling], dot: Dot, next: &mut usize) -> Option<usize> {
         Some(sibling) if sibling.range.dot == dot => Ok(*next),
         _ => live.binary_search_by_key(&dot, |s| s.range.dot),
     };
-    *next = found.map_or_else(|at| at, |at| at + 1);
+    *next = found.map_or_else(|index| index, |index| index + 1);
     found.ok()
 }

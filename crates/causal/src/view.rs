@@ -5,11 +5,11 @@ use std::fmt;
 
 use crate::{Actor, Dot, DotSet};
 
-/// A set of dots that can be searched. The cost of each method depends on the question and on the
-/// response, and only logarithmically on the size of the set.
+/// A read-only, searchable set of dots. The cost of each method depends on the size of its argument
+/// and result, and only logarithmically on the size of the set.
 pub trait DotView: fmt::Debug {
-    /// The lowest counters of `actor` from `from` on, as an inclusive interval. The next interval
-    /// may follow it without a gap.
+    /// Returns the first inclusive interval of `actor`'s counters at or after `from`. It need not
+    /// be maximal: the next interval may be adjacent.
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)>;
 
     /// Whether `dot` is in the set.
@@ -47,8 +47,8 @@ pub trait DotView: fmt::Debug {
         both
     }
 
-    /// The intervals of `dots` that have a counter which is not in this set. They are not split,
-    /// because one interval may span millions of holes.
+    /// Returns the intervals of `dots` that this set does not fully cover. They are returned whole,
+    /// because one interval may span millions of gaps.
     fn uncovered(&self, dots: &DotSet) -> DotSet {
         let mut rest = DotSet::new();
         for (actor, intervals) in dots.iter() {
@@ -62,14 +62,18 @@ pub trait DotView: fmt::Debug {
     }
 }
 
-/// The union of two sets. If one set has a long interval, the holes of the other one cost nothing.
+/// A lazy union of two sets. Queries skip the gaps in one set that a long interval of the other set
+/// covers.
 #[derive(Clone, Copy, Debug)]
 pub struct Union<A, B>(pub A, pub B);
 
 impl<A: DotView, B: DotView> DotView for Union<A, B> {
     fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
-        let both = self.0.next_interval(actor, from).into_iter();
-        let both = both.chain(self.1.next_interval(actor, from));
+        let both = self
+            .0
+            .next_interval(actor, from)
+            .into_iter()
+            .chain(self.1.next_interval(actor, from));
         both.min_by_key(|(first, last)| (*first, Reverse(*last)))
     }
 }

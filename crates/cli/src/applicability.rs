@@ -67,12 +67,12 @@ pub(crate) fn check(mut matches: &ArgMatches) -> Result<(), Failure> {
 struct Flags<'a>(&'a ArgMatches);
 
 impl Flags<'_> {
-    /// Whether the argument with this id is on the command line.
+    /// Returns whether the argument with this id was passed on the command line.
     fn has(&self, id: &str) -> bool {
         self.0.value_source(id) == Some(ValueSource::CommandLine)
     }
 
-    /// Rejects flags that are named after their ids.
+    /// Rejects any of these arguments that was passed. Each id must match its flag's long name.
     fn reject(&self, ids: &[&str], reason: &str) -> Result<(), Failure> {
         match ids.iter().find(|id| self.has(id)) {
             Some(id) => Err(no_effect(&format!("--{}", id.replace('_', "-")), reason)),
@@ -137,7 +137,7 @@ mod tests {
             "bench --mix 1:0 [--keys 9]",
             "repair [--timeout 1h]",
         ] {
-            let parts = Vec::from_iter(line.split(['[', ']']));
+            let parts: Vec<_> = line.split(['[', ']']).collect();
             assert_eq!(validate(&[parts[0], parts[2]].concat()), Ok(()), "{line}");
             let error = validate(&parts.concat()).expect_err(line);
             assert!(

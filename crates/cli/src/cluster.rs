@@ -9,8 +9,8 @@ use crate::failure::Failure;
 use crate::options::ClusterArgs;
 
 impl ClusterArgs {
-    /// The path of client.toml: from the arguments or the environment, or else from a running
-    /// `quorate dev`.
+    /// Returns the path of client.toml from the arguments or the environment, falling back to that
+    /// of a running `quorate dev`.
     pub(crate) fn file(&self) -> Result<PathBuf, Failure> {
         let file = self.config.clone().or_else(local::client_config);
         file.ok_or_else(|| Failure::Usage(self.no_cluster_message()))
@@ -29,13 +29,13 @@ impl ClusterArgs {
     }
 
     fn no_cluster_message(&self) -> String {
-        let lacking = if self.endpoints.is_empty() {
+        let problem = if self.endpoints.is_empty() {
             "no cluster configured and no `quorate dev` cluster running"
         } else {
             "no client certificates configured for the endpoint"
         };
         format!(
-            "{lacking}; set --config or QUORATE_CONFIG to the path of client.toml, or start \
+            "{problem}; set --config or QUORATE_CONFIG to the path of client.toml, or start \
              `quorate dev`"
         )
     }

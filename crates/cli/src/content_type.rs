@@ -1,7 +1,7 @@
 //! Guesses the media type of a file from its name.
 
-/// The media type for a file name, or `None` if unknown. The list is deliberately limited to text
-/// and formats that browsers can display. For other types, set the media type explicitly.
+/// Returns the media type for a file name, or `None` if unknown. The list is deliberately limited
+/// to text and formats that browsers can display. For other types, set the media type explicitly.
 pub(crate) fn guess(name: &str) -> Option<&'static str> {
     let (_, extension) = name.rsplit_once('.')?;
     Some(match extension.to_ascii_lowercase().as_str() {
@@ -33,7 +33,7 @@ mod tests {
     use super::guess;
 
     #[test]
-    fn the_last_extension_counts_and_case_does_not() {
+    fn uses_the_last_extension_case_insensitively() {
         assert_eq!(guess("a/b.tar.GZ"), Some("application/gzip"));
         assert_eq!(guess("README"), None);
         assert_eq!(guess("lib.rs"), Some("text/plain"));

@@ -9,12 +9,12 @@ use crate::failure::Failure;
 use crate::hints::error_message;
 use crate::output::{self, Format};
 
-/// Returns the result of a request, and its explanation for the JSON document of the result. In
-/// table form, the explanation is printed to standard error at once. If the request failed, its
-/// explanation is printed as a separate JSON document, because there is no result to contain it.
+/// Prints a request's trace where needed, and returns it with the result for inclusion in JSON
+/// output. In table format, the trace goes to standard error immediately. In JSON format, a failed
+/// request has no result to embed the trace in, so it is printed as a separate document.
 ///
 /// # Errors
-/// The error of the request itself.
+/// Returns the request's own error.
 pub(crate) fn report<T>(
     result: Result<T, Error>,
     explanation: Option<Explanation>,
@@ -36,14 +36,14 @@ pub(crate) fn report<T>(
                 "error": error_message(&error),
                 "explain": explanation,
             }))?;
-            Err(Failure::of_request(&error))
+            Err(Failure::from_client_error(&error))
         }
-        (Err(error), _) => Err(Failure::of_request(&error)),
+        (Err(error), _) => Err(Failure::from_client_error(&error)),
     }
 }
 
-/// Adds the explanation to a result as the member `explain`, if there is one.
-pub(crate) fn with(mut document: Json, explanation: Option<&Explanation>) -> Json {
+/// Adds the trace, if any, to a JSON result as the `explain` field.
+pub(crate) fn with_explanation(mut document: Json, explanation: Option<&Explanation>) -> Json {
     if let (Some(members), Some(explanation)) = (document.as_object_mut(), explanation) {
         members.insert("explain".to_owned(), json!(explanation));
     }
@@ -55,7 +55,7 @@ fn text(explanation: &Explanation) -> String {
     let mut lines = vec![format!(
         "coordinated by {} in {}, partition {}, layout version {}; required: {}",
         explanation.coordinator,
-        after(explanation.elapsed_us),
+        format_elapsed(explanation.elapsed_us),
         explanation.partition,
         explanation.layout_version,
         if explanation.needed.is_empty() {
@@ -64,10 +64,10 @@ fn text(explanation: &Explanation) -> String {
             explanation.needed.join(", ")
         }
     )];
-    let set = &explanation.keyspace;
+    let keyspace = &explanation.keyspace;
     match &explanation.home {
-        Some(home) => lines.push(format!("keyspace {set}, home region {home}")),
-        None if set != DEFAULT_KEYSPACE_NAME => lines.push(format!("keyspace {set}")),
+        Some(home) => lines.push(format!("keyspace {keyspace}, home region {home}")),
+        None if keyspace != DEFAULT_KEYSPACE_NAME => lines.push(format!("keyspace {keyspace}")),
         None => {}
     }
     let mut table = output::table(&[
@@ -78,25 +78,25 @@ fn text(explanation: &Explanation) -> String {
             None => replica.node.clone(),
             Some(primary) => format!("{} for {primary}", replica.node),
         };
-        let mut named = [
+        let mut node_cells = [
             name.as_str(),
             replica.region.as_str(),
             if replica.up { "up" } else { "down" },
         ];
-        let mut row = |at: String, what: &str, dots: String, tombstone_intervals: u32| {
+        let mut row = |elapsed: String, event: &str, dots: String, tombstone_intervals: u32| {
             let removed = match tombstone_intervals {
                 0 => "-".to_owned(),
                 1 => "1 range".to_owned(),
                 intervals => format!("{intervals} ranges"),
             };
-            let [node, region, state] = named;
-            table.add_row([node, region, state, &at, what, &dots, &removed]);
+            let [node, region, state] = node_cells;
+            table.add_row([node, region, state, &elapsed, event, &dots, &removed]);
             // Show the node's name only in its first row.
-            named = [""; 3];
+            node_cells = [""; 3];
         };
         for step in &replica.steps {
             row(
-                after(step.at_us),
+                format_elapsed(step.at_us),
                 &step.description,
                 dots(&step.dots),
                 step.tombstone_intervals,
@@ -112,7 +112,7 @@ fn text(explanation: &Explanation) -> String {
     }
     lines.push(table.trim_fmt());
     let siblings = explanation.siblings.iter();
-    lines.extend(siblings.map(|why| output::escape(why).into_owned()));
+    lines.extend(siblings.map(|cause| output::escape(cause).into_owned()));
     lines.join("\n")
 }
 
@@ -124,8 +124,8 @@ fn dots(dots: &[String]) -> String {
     }
 }
 
-/// `0.250 ms`
-fn after(micros: u64) -> String {
+/// Formats microseconds as milliseconds, such as `0.250 ms`.
+fn format_elapsed(micros: u64) -> String {
     format!("{}.{:03} ms", micros / 1_000, micros % 1_000)
 }
 

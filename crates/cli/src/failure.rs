@@ -1,4 +1,4 @@
-//! The errors of a command, and their exit codes.
+//! Command errors and their exit codes.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -13,8 +13,7 @@ use crate::output::remark;
 pub(crate) enum Failure {
     /// The request was rejected, has failed, or has an unknown outcome. Exit code 1.
     Failed(String),
-    /// The arguments were parsed, but are not valid together. Exit code 2, as for errors of the
-    /// parser.
+    /// The arguments parsed, but their combination is invalid. Exit code 2, like clap's own errors.
     Usage(String),
     /// The requested object does not exist. Exit code 3.
     NotFound(String),
@@ -22,38 +21,39 @@ pub(crate) enum Failure {
     Condition(String),
     /// A single value was requested, but the key has siblings. Exit code 6.
     Siblings(String),
-    /// As [`Failure::Failed`], but the output already describes the failure.
+    /// Like [`Failure::Failed`], but the command's output already describes the failure.
     Reported,
-    /// The exit code of `quorate lock`, which has no message.
+    /// An exit code from `quorate lock`, without a message.
     Exit(u8),
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Failed(what)
-            | Failure::Usage(what)
-            | Failure::NotFound(what)
-            | Failure::Siblings(what)
-            | Failure::Condition(what) => f.write_str(what),
+            Failure::Failed(message)
+            | Failure::Usage(message)
+            | Failure::NotFound(message)
+            | Failure::Siblings(message)
+            | Failure::Condition(message) => f.write_str(message),
             Failure::Reported | Failure::Exit(_) => Ok(()),
         }
     }
 }
 
 impl Failure {
-    /// A failure with a message.
-    pub(crate) fn new(what: impl fmt::Display) -> Failure {
-        Failure::Failed(what.to_string())
+    /// Creates a generic failure (exit code 1) with this message.
+    pub(crate) fn new(message: impl fmt::Display) -> Failure {
+        Failure::Failed(message.to_string())
     }
 
-    /// The end of a command whose output says whether it has succeeded.
+    /// Returns [`Failure::Reported`] unless the command succeeded. For commands whose output
+    /// already describes the failure.
     pub(crate) fn reported_unless(has_succeeded: bool) -> Result<(), Failure> {
         has_succeeded.then_some(()).ok_or(Failure::Reported)
     }
 
-    /// The failure of a request to the cluster.
-    pub(crate) fn of_request(error: &Error) -> Failure {
+    /// Converts a client error to a failure with the matching exit code and a CLI hint.
+    pub(crate) fn from_client_error(error: &Error) -> Failure {
         match error.rejection() {
             Some(RejectionKind::ConditionFailed) => Failure::Condition(error_message(error)),
             None if matches!(error, Error::InvalidRequest { .. }) => {
@@ -63,9 +63,9 @@ impl Failure {
         }
     }
 
-    /// A failed operation of the operating system. `doing` names it, as in "read the file".
-    pub(crate) fn io(doing: impl fmt::Display, error: &std::io::Error) -> Failure {
-        Failure::Failed(format!("failed to {doing}: {error}"))
+    /// Wraps an I/O error. `action` completes "failed to ...", as in "read the file".
+    pub(crate) fn io(action: impl fmt::Display, error: &std::io::Error) -> Failure {
+        Failure::Failed(format!("failed to {action}: {error}"))
     }
 
     pub(crate) fn code(&self) -> ExitCode {
@@ -79,16 +79,16 @@ impl Failure {
         })
     }
 
-    /// Prints the message to standard error. If that fails, only the exit code remains.
+    /// Prints the message to standard error, ignoring write errors.
     pub(crate) fn report(&self) {
         match self {
-            Failure::Failed(what)
-            | Failure::Usage(what)
-            | Failure::Condition(what)
-            | Failure::Siblings(what) => {
-                remark(&format!("error: {what}"));
+            Failure::Failed(message)
+            | Failure::Usage(message)
+            | Failure::Condition(message)
+            | Failure::Siblings(message) => {
+                remark(&format!("error: {message}"));
             }
-            Failure::NotFound(what) => remark(what),
+            Failure::NotFound(message) => remark(message),
             Failure::Reported | Failure::Exit(_) => {}
         }
     }

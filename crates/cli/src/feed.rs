@@ -18,20 +18,20 @@ use crate::problems::ErrorReport;
 use crate::progress::RunProgress;
 use crate::tree::{SkipReason, SourceDirectory, Walk, WalkEntry};
 
-/// Maximum number of files that are processed at the same time. With three nodes on one disk, more
-/// than a few dozen bring no further gain, because the batches of the committer are full.
+/// The maximum number of files in flight. With three nodes on one disk, throughput stops improving
+/// beyond a few dozen, because the group commit batches are full.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// Maximum size of the files in memory, in KiB: seven of the largest values, because sizes are
-/// rounded up, or thousands of source files. A single larger file is still processed, but alone.
+/// The maximum total size of the files in memory, in KiB. This fits thousands of source files, or
+/// seven maximum-size values because sizes are rounded up. A larger file is processed alone.
 const KIB_IN_FLIGHT_MAX: u32 = 64 * 1024;
 
-/// A file that was read.
+/// A file loaded into memory.
 pub(crate) struct LoadedFile {
     pub(crate) key: String,
     pub(crate) path: PathBuf,
     pub(crate) data: Bytes,
-    /// Its share of the memory limit, which is released when the item is dropped.
+    /// The file's share of the memory budget, released on drop.
     _share: OwnedSemaphorePermit,
 }
 
@@ -85,7 +85,7 @@ where
                     let work = work(item);
                     working.spawn(async move { (size, work.await) });
                 }
-                Some(ReadResult::Skipped(path, why)) => problems.skip(&path, why),
+                Some(ReadResult::Skipped(path, reason)) => problems.skip(&path, reason),
                 Some(ReadResult::Unreadable(path, error)) => problems.fail(
                     &path.display().to_string(),
                     &error.to_string(),
@@ -97,7 +97,7 @@ where
                 progress.advance(size);
                 done(problems, outcome);
             }
-            () = progress.due() => progress.print_line(),
+            () = progress.tick() => progress.print_line(),
         }
     }
     reader.await.map_err(Failure::new)?;
@@ -105,7 +105,7 @@ where
     Ok(())
 }
 
-/// The number of files and bytes that a walk will find. Used only to show the progress.
+/// Counts the files and bytes under `roots`. Used only for the progress display.
 fn count(roots: &[SourceDirectory], value_bytes_max: u64) -> (u64, u64) {
     let files = Walk::new(roots, value_bytes_max).filter_map(|entry| match entry {
         WalkEntry::File { size, .. } => Some(size),
@@ -114,8 +114,8 @@ fn count(roots: &[SourceDirectory], value_bytes_max: u64) -> (u64, u64) {
     files.fold((0, 0), |(files, bytes), size| (files + 1, bytes + size))
 }
 
-/// Reads one file after the other until all are read or the receiver is closed. It waits while the
-/// channel or the memory limit is full.
+/// Reads the files sequentially until all are read or the receiver is closed. Blocks while the
+/// channel is full or the memory budget is exhausted.
 fn read_all(
     roots: &[SourceDirectory],
     value_bytes_max: u64,
@@ -125,7 +125,7 @@ fn read_all(
     let budget = Arc::new(Semaphore::new(KIB_IN_FLIGHT_MAX as usize));
     for entry in Walk::new(roots, value_bytes_max) {
         let next = match entry {
-            WalkEntry::Skipped(path, why) => ReadResult::Skipped(path, why),
+            WalkEntry::Skipped(path, reason) => ReadResult::Skipped(path, reason),
             WalkEntry::Unreadable(path, error) => ReadResult::Unreadable(path, error),
             WalkEntry::File { key, path, size } => {
                 let kib = u32::try_from(size / 1024 + 1)
@@ -152,7 +152,7 @@ fn read_all(
     }
 }
 
-/// The content of a file. `None` if it has grown beyond `max` bytes since the walk found it.
+/// Reads a file. Returns `None` if it has grown beyond `max` bytes since the walk found it.
 fn read(path: &Path, max: u64) -> io::Result<Option<Bytes>> {
     let mut data = Vec::new();
     File::open(path)?

@@ -6,13 +6,14 @@ use quorate_protocol::{
     QuorumFailureCause, Rejection,
 };
 
-/// The hint for a request that has missed its quorum.
+/// The hint for a request that failed to reach its quorum.
 pub(crate) const STATUS_HINT: &str = "run `quorate status` to see which replicas are unavailable";
 
-/// The message for a failed request. Use this instead of `Display`, whose hints name Rust methods.
+/// Formats a failed request's error. Use this instead of `Display`, whose hints refer to Rust
+/// methods.
 pub(crate) fn error_message(error: &Error) -> String {
     let hint = match error {
-        Error::Rejected { rejection, .. } => for_rejection(rejection),
+        Error::Rejected { rejection, .. } => rejection_hint(rejection),
         Error::QuorumTimeout { timeout, .. }
             if timeout.cause() != QuorumFailureCause::DisksFull =>
         {
@@ -23,7 +24,7 @@ pub(crate) fn error_message(error: &Error) -> String {
     error.message(hint.as_deref())
 }
 
-fn for_rejection(rejection: &Rejection) -> Option<String> {
+fn rejection_hint(rejection: &Rejection) -> Option<String> {
     Some(match rejection {
         Rejection::Unavailable { .. } | Rejection::Recovering(_) | Rejection::HintsFull { .. } => {
             STATUS_HINT.to_owned()
@@ -38,13 +39,13 @@ fn for_rejection(rejection: &Rejection) -> Option<String> {
             "see `quorate keyspace list`".to_owned()
         }
         Rejection::NotFound(MissingResource::Generation(_)) => "see `quorate status`".to_owned(),
-        Rejection::BucketMismatch(mismatch) => for_mismatch(mismatch),
-        Rejection::ChangeBlocked(change) => for_blocker(&change.blocker),
+        Rejection::BucketMismatch(mismatch) => mismatch_hint(mismatch),
+        Rejection::ChangeBlocked(change) => blocker_hint(&change.blocker),
         _ => return None,
     })
 }
 
-fn for_mismatch(mismatch: &BucketMismatch) -> String {
+fn mismatch_hint(mismatch: &BucketMismatch) -> String {
     let flag = match mismatch.required {
         BucketRequirement::Kind(kind) => format!("--kind {kind}"),
         BucketRequirement::Locks => "--consistency linearizable".to_owned(),
@@ -59,11 +60,11 @@ fn for_mismatch(mismatch: &BucketMismatch) -> String {
     }
 }
 
-fn for_blocker(blocker: &ChangeBlocker) -> String {
+fn blocker_hint(blocker: &ChangeBlocker) -> String {
     let hint = match blocker {
-        ChangeBlocker::InheritedReplication(set) => {
+        ChangeBlocker::InheritedReplication(keyspace) => {
             return format!(
-                "run `quorate keyspace alter {set}` (affects all buckets in the keyspace)"
+                "run `quorate keyspace alter {keyspace}` (affects all buckets in the keyspace)"
             );
         }
         ChangeBlocker::StaleLayout => "run `quorate cluster plan` again",
@@ -105,7 +106,7 @@ mod tests {
             (blocked(inherited), "`quorate keyspace alter shop`"),
             (blocked(ChangeBlocker::DataLoss), "--accept-loss"),
         ] {
-            let hint = for_rejection(&rejection).unwrap();
+            let hint = rejection_hint(&rejection).unwrap();
             assert!(hint.contains(command), "{hint}");
         }
     }

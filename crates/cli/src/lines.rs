@@ -1,5 +1,5 @@
-//! Reads and writes lines on separate threads, so that a slow disk or a full pipe does not delay
-//! the sockets. The queues between the threads are bounded.
+//! Reads and writes lines on separate threads, so that a slow disk or a full pipe does not block
+//! network I/O. The queues between the threads are bounded.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::thread::JoinHandle;
@@ -13,7 +13,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 
 /// A line without its line break.
 pub(crate) struct Line {
-    /// The line number, from 1.
+    /// The 1-based line number.
     pub(crate) number: u64,
     pub(crate) text: Vec<u8>,
 }
@@ -32,8 +32,8 @@ pub(crate) enum ReadError {
 /// Reads lines of at most `max` bytes. Empty lines are skipped. The channel closes at the end.
 pub(crate) fn read(source: Box<dyn Read + Send>, max: usize) -> mpsc::Receiver<LineBatch> {
     let (sender, receiver) = mpsc::channel(1);
-    // The thread is never joined, because it may block on a terminal after everything else has
-    // ended.
+    // The thread is never joined, because it may still be blocked on a terminal read when the
+    // command finishes.
     std::thread::spawn(move || {
         let mut source = BufReader::with_capacity(64 * 1024, source);
         let mut number = 0;
@@ -79,15 +79,15 @@ pub(crate) fn read(source: Box<dyn Read + Send>, max: usize) -> mpsc::Receiver<L
     receiver
 }
 
-/// A thread that writes the lines of keys in order.
+/// A background thread that writes output lines in order, and tracks the last key written.
 pub(crate) struct Writer {
     sender: mpsc::Sender<(Vec<u8>, Option<String>)>,
     thread: JoinHandle<WriterStats>,
 }
 
-/// The output written by a [`Writer`].
+/// The final state of a [`Writer`].
 pub(crate) struct WriterStats {
-    /// The last key whose line is complete. A part of the next lines may follow it.
+    /// The last key whose line was written completely. Partial output may follow it.
     pub(crate) last: Option<String>,
     pub(crate) result: io::Result<()>,
 }
@@ -102,7 +102,7 @@ impl Writer {
         let thread = std::thread::spawn(move || {
             let mut last = None;
             while let Some((bytes, key)) = receiver.blocking_recv() {
-                // Each flush ends with a whole line, so it is clear which keys are written.
+                // Each flush ends on a line boundary, so `last` always names a fully written key.
                 if let Err(error) = target.write_all(&bytes).and_then(|()| target.flush()) {
                     let result = Err(error);
                     return WriterStats { last, result };
@@ -129,8 +129,8 @@ impl Writer {
             .map_err(|_| WriterClosedError)
     }
 
-    /// Waits until everything is written, or until writing has failed. If the reader has closed the
-    /// pipe, as `head` does, that is no error: the reader has all that it wants.
+    /// Waits until everything is written or a write fails. A broken pipe is not an error, because
+    /// readers such as `head` close it once they have enough.
     pub(crate) fn finish(self) -> WriterStats {
         drop(self.sender);
         let mut written = match self.thread.join() {
@@ -150,7 +150,7 @@ impl Writer {
 mod tests {
     use super::*;
 
-    fn all(text: &'static str, max: usize) -> (Vec<(u64, String)>, bool) {
+    fn read_all_lines(text: &'static str, max: usize) -> (Vec<(u64, String)>, bool) {
         let mut batches = read(Box::new(text.as_bytes()), max);
         let mut lines = Vec::new();
         while let Some(batch) = batches.blocking_recv() {
@@ -166,17 +166,17 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_their_number() {
-        let (lines, is_broken) = all("a\n\n bc\n\nlast", 5);
-        let expected = [(1, "a"), (3, " bc"), (5, "last")];
-        let expected = expected.map(|(number, text)| (number, text.to_owned()));
+    fn line_numbers_count_skipped_empty_lines() {
+        let (lines, has_error) = read_all_lines("a\n\n bc\n\nlast", 5);
+        let expected =
+            [(1, "a"), (3, " bc"), (5, "last")].map(|(number, text)| (number, text.to_owned()));
         assert_eq!(lines, expected);
-        assert!(!is_broken);
+        assert!(!has_error);
     }
 
     #[test]
-    fn a_line_that_is_too_long_ends_the_reading() {
-        let (lines, is_broken) = all("abcde\nabcdef\na\n", 5);
-        assert_eq!((lines.len(), is_broken), (1, true));
+    fn overlong_line_stops_reading() {
+        let (lines, has_error) = read_all_lines("abcde\nabcdef\na\n", 5);
+        assert_eq!((lines.len(), has_error), (1, true));
     }
 }

@@ -17,8 +17,8 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
     let lines = fmt::layer().with_writer(|| SanitizedStderr);
     match format {
         LogFormat::Text => log.with(lines.with_ansi(stderr().is_terminal())).init(),
-        // Puts the message and its fields at the top level of the document, beside the time and the
-        // target, so that a search needs no path.
+        // Flatten the message and its fields to the top level, next to the time and target, so that
+        // log queries need no nested paths.
         LogFormat::Json => {
             let lines = lines.json().flatten_event(true).with_span_list(false);
             log.with(lines).init();
@@ -27,14 +27,16 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes each event as one line without secrets. This also covers the events of libraries.
+/// Writes each event as a single line with secrets redacted, including events from libraries.
 struct SanitizedStderr;
 
 impl Write for SanitizedStderr {
     /// The subscriber passes one whole event per call.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = redact(String::from_utf8_lossy(event).trim_end());
-        let line = line.replace('\n', "\\n").replace('\r', "\\r") + "\n";
+        let line = redact(String::from_utf8_lossy(event).trim_end())
+            .replace('\n', "\\n")
+            .replace('\r', "\\r")
+            + "\n";
         match LogQueue::get() {
             Some(queue) => queue.push(&line),
             None => stderr().write_all(line.as_bytes())?,
@@ -47,8 +49,9 @@ impl Write for SanitizedStderr {
     }
 }
 
-/// Removes tokens, which a client may send in the wrong place, and the user information and query
-/// of URLs, which may have passwords and signatures. Keeps quotes and escapes, so JSON stays valid.
+/// Redacts access tokens, which a client may send in the wrong place, and the userinfo and query of
+/// URLs, which may contain passwords and signatures. Preserves quotes and escapes, so JSON remains
+/// valid.
 pub(crate) fn redact(text: &str) -> String {
     let in_token = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let text = replace_after(text, TOKEN_PREFIX, in_token, |_| "***".to_owned());
@@ -79,8 +82,8 @@ fn replace_after(
     result + text
 }
 
-/// Reads levels and directives, separated by commas. The parser of `Targets` accepts any word as
-/// the name of a target, so a node with a misspelled level would log nothing.
+/// Parses a comma-separated list of levels and directives. The `Targets` parser is unsuitable
+/// because it accepts any word as a target name, so a misspelled level would silence all logging.
 fn parse(filter: &str) -> Result<Targets, Failure> {
     let mut targets = Targets::new().with_default(LevelFilter::ERROR);
     for part in filter.split(',').map(str::trim).filter(|p| !p.is_empty()) {
@@ -88,9 +91,10 @@ fn parse(filter: &str) -> Result<Targets, Failure> {
             Some((target, level)) => (Some(target), level),
             None => (None, part),
         };
-        let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
-        let is_valid = target.is_none_or(|name| !name.is_empty() && name.chars().all(is_name));
-        // The parser also accepts numbers and the empty text.
+        let is_target_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':');
+        let is_valid =
+            target.is_none_or(|name| !name.is_empty() && name.chars().all(is_target_char));
+        // `LevelFilter`'s parser also accepts numbers and the empty string, which we reject.
         let is_word = !level.is_empty() && level.chars().all(|c| c.is_ascii_alphabetic());
         targets = match (target, level.parse::<LevelFilter>()) {
             (Some(target), Ok(level)) if is_valid && is_word => targets.with_target(target, level),

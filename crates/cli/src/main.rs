@@ -32,13 +32,13 @@ use crate::failure::Failure;
 use crate::output::Format;
 
 /// mimalloc suits the allocation pattern: a request allocates dozens of small buffers on one thread
-/// and frees them within a millisecond. On Linux, it also replaces `malloc` for RocksDB. With the
-/// `malloc` of glibc, fragmentation made the block cache take one and a half times its size.
+/// and frees them within a millisecond. On Linux, it also replaces `malloc` for RocksDB. With
+/// glibc's `malloc`, fragmentation made the block cache use 1.5 times its configured size.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Disables transparent huge pages for this process. Linux would merge the pages that the allocator
-/// has released into huge pages, and so make them resident again. See decision 41.
+/// Disables transparent huge pages for this process. Linux would otherwise merge pages that the
+/// allocator has released into huge pages, making them resident again. See decision 41.
 fn disable_huge_pages() {
     // If a sandbox denies this, the process only uses more memory.
     #[cfg(target_os = "linux")]
@@ -109,25 +109,23 @@ enum Command {
     Export(commands::export::ExportArgs),
     Verify(commands::verify::VerifyArgs),
     Bench(commands::bench::BenchArgs),
-    Sim(commands::sim::SimArgs),
     Completions(commands::completions::CompletionsArgs),
     Man(commands::man::ManArgs),
 }
 
 impl Command {
-    /// The default log level. Nodes also log normal events, because their log is their history.
-    /// Other commands print their own messages, so they log only warnings. The simulator injects
-    /// faults, so the warnings of its nodes are expected.
+    /// Returns the default log level. Servers and gateways also log routine events, because the log
+    /// is their operational history. Other commands print their own messages, so they log only
+    /// warnings.
     fn default_log(&self) -> &'static str {
         match self {
             Command::Server(_) | Command::Gateway(_) => "info",
-            Command::Sim(_) => "off",
             _ => "warn",
         }
     }
 
-    /// The log format. `None` for a command that starts logging itself, after it has read the
-    /// format from its configuration.
+    /// Returns the log format, or `None` for a command that initializes logging itself after
+    /// reading the format from its configuration.
     fn log_format(&self) -> Option<LogFormat> {
         match self {
             Command::Server(_) => None,
@@ -171,7 +169,6 @@ impl Command {
             Command::Export(export) => export.run(format),
             Command::Verify(verify) => verify.run(format),
             Command::Bench(bench) => bench.run(format),
-            Command::Sim(sim) => sim.run(format),
             Command::Completions(completions) => completions.run(Cli::command()),
             Command::Man(man) => man.run(format, Cli::command()),
         }
@@ -180,8 +177,8 @@ impl Command {
 
 fn run() -> Result<(), Failure> {
     let matches = Cli::command().try_get_matches().unwrap_or_else(|error| {
-        let arguments = Vec::from_iter(std::env::args_os().skip(1));
-        suggestions::improve(error, &Cli::command(), &arguments).exit()
+        let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+        suggestions::add_suggestions(error, &Cli::command(), &arguments).exit()
     });
     applicability::check(&matches)?;
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -190,7 +187,8 @@ fn run() -> Result<(), Failure> {
         logging::start(filter, format)?;
     }
     let is_service = matches!(cli.command, Command::Server(_) | Command::Gateway(_));
-    // Other commands wait for standard error, so that a pager loses no lines.
+    // Other commands write to standard error synchronously, so that no lines are dropped while a
+    // pager blocks.
     if is_service || matches!(cli.command, Command::Dev(_)) {
         LogQueue::install();
     }
@@ -200,7 +198,7 @@ fn run() -> Result<(), Failure> {
     let result = cli.command.run(cli.output, filter);
     quorate_access::audit::flush();
     match result {
-        // The final error of a service is part of its log.
+        // A service's final error ends up in its log, so it must be redacted too.
         Err(Failure::Failed(error)) if is_service => Err(Failure::Failed(logging::redact(&error))),
         result => result,
     }

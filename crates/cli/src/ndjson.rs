@@ -9,25 +9,24 @@
 //! {"bucket":"b","properties":{"kind":"counter","n":3,"r":"local_quorum"}}
 //! ```
 //!
-//! Each key is one line. A value is text if it is printable, and base64 otherwise. All siblings of
-//! a key are on its line, because together they are the content of the key. Metadata is an object,
-//! or a list of pairs if a name occurs twice. Counters, sets and maps have their type, and a value
-//! in the format of `GET …/crdt/K`. They can have `expires`, too. A line with properties describes
-//! the bucket itself. It comes before the keys of the bucket.
+//! Each key is one line, which includes all its siblings. A value is text if it is printable, and
+//! base64 otherwise. Metadata is an object, or a list of pairs if a name occurs twice. Counters,
+//! sets and maps have a type, a value in the format of `GET …/crdt/K`, and optionally `expires`. A
+//! line with `properties` describes the bucket itself, and precedes the bucket's keys.
 //!
-//! Every later version reads these lines. It may add members and types, and writes them only where
-//! they are used. An import rejects members that it does not know, because they may be mistyped.
+//! All future versions can read this format. They may add fields and types, but write them only
+//! where they are used. An import rejects unknown fields, because they may be typos.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_backup::{StoredCrdt, StoredValue, upgrade_property};
+use quorate_backup::{StoredCrdt, StoredValue};
 use quorate_crdt::{Kind, Value as TypedValue};
 use quorate_protocol::{
     BucketDescription, KEY_BYTES_MAX, PropertyChanges, SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX,
-    Value, parse_timestamp, timestamp_text,
+    Value, format_timestamp, parse_timestamp,
 };
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap, Serializer};
@@ -36,8 +35,8 @@ use serde_json::Value as Json;
 
 use crate::output::{escape, value_base64};
 
-/// The maximum length of a line. It is enough for the largest siblings of a key if every byte is
-/// escaped or in base64, and for their metadata.
+/// The maximum line length. It fits a key with maximum-size siblings, fully escaped or
+/// base64-encoded, plus their metadata.
 pub(crate) const LINE_BYTES_MAX: usize = 3 * SIBLINGS_BYTES_FACTOR * VALUE_BYTES_MAX;
 
 /// A parsed line: a key with its whole content, or a bucket.
@@ -69,7 +68,7 @@ impl From<quorate_backup::BackupPayload> for RecordPayload {
     }
 }
 
-/// The properties of a bucket by name, as `PropertyChanges::set` reads them.
+/// Bucket properties by name, in the text format accepted by `PropertyChanges::set`.
 pub(crate) type Properties = BTreeMap<String, String>;
 
 #[derive(Serialize)]
@@ -133,29 +132,30 @@ impl Serialize for ExportMetadata<'_> {
 }
 
 impl<'a> ExportValue<'a> {
-    fn of(StoredValue { value, expires_ms }: &'a StoredValue) -> Self {
+    fn new(StoredValue { value, expires_ms }: &'a StoredValue) -> Self {
         ExportValue {
             value: value.text(),
             value_base64: value_base64(value),
             content_type: value.content_type.as_deref(),
             meta: ExportMetadata(&value.meta),
-            expires: expires_ms.map(timestamp_text),
+            expires: expires_ms.map(format_timestamp),
         }
     }
 }
 
-/// The properties of a bucket by name, as `PropertyChanges::set` reads them.
+/// Returns a bucket's properties for export.
 pub(crate) fn properties_of(bucket: &BucketDescription) -> Properties {
-    let properties = bucket.properties().into_iter();
-    properties
+    bucket
+        .properties()
+        .into_iter()
         .map(|(name, text)| (name.to_owned(), text))
         .collect()
 }
 
-/// Turns properties into the changes that create their bucket.
+/// Converts properties to the changes that create a bucket with them.
 ///
 /// # Errors
-/// A sentence, if a property does not exist or has an invalid value.
+/// Returns a message if a property is unknown or has an invalid value.
 pub(crate) fn changes(properties: &Properties) -> Result<PropertyChanges, String> {
     let mut changes = PropertyChanges::default();
     for (name, text) in properties {
@@ -165,15 +165,15 @@ pub(crate) fn changes(properties: &Properties) -> Result<PropertyChanges, String
 }
 
 impl Entry {
-    /// The entry as a line, with the line break.
+    /// Serializes the entry as one line, including the trailing newline.
     pub(crate) fn to_line(&self) -> Vec<u8> {
         // Serialization cannot fail, because all map keys are strings.
-        let line = serde_json::to_string(&self.written()).unwrap_or_default();
+        let line = serde_json::to_string(&self.to_export_record()).unwrap_or_default();
         format!("{}\n", escape(&line)).into_bytes()
     }
 
-    fn written(&self) -> ExportRecord<'_> {
-        let mut written = ExportRecord {
+    fn to_export_record(&self) -> ExportRecord<'_> {
+        let mut record = ExportRecord {
             bucket: &self.bucket,
             key: (!self.key.is_empty()).then_some(&self.key),
             only: None,
@@ -183,45 +183,34 @@ impl Entry {
         };
         match &self.content {
             RecordPayload::Crdt(StoredCrdt { value, expires_ms }) => {
-                written.crdt = Some(ExportCrdt {
+                record.crdt = Some(ExportCrdt {
                     r#type: value.kind_name(),
                     value: value.to_json(),
-                    expires: expires_ms.map(timestamp_text),
+                    expires: expires_ms.map(format_timestamp),
                 });
             }
             RecordPayload::Values(values) => match &values[..] {
-                [only] => written.only = Some(ExportValue::of(only)),
-                several => written.siblings = Some(several.iter().map(ExportValue::of).collect()),
+                [only] => record.only = Some(ExportValue::new(only)),
+                several => record.siblings = Some(several.iter().map(ExportValue::new).collect()),
             },
             RecordPayload::Properties(properties) => {
-                let json = |text: &String| match serde_json::from_str(text) {
-                    Ok(json @ (Json::Number(_) | Json::Bool(_))) => json,
-                    _ => text.as_str().into(),
-                };
-                let properties = properties.iter();
-                written.properties = Some(properties.map(|(n, text)| (&**n, json(text))).collect());
+                let properties = properties
+                    .iter()
+                    .map(|(name, text)| (name.as_str(), property_to_json(text)))
+                    .collect();
+                record.properties = Some(properties);
             }
         }
-        written
+        record
     }
 
-    /// Parses a line. If `bucket` is given, it replaces the bucket that the line names.
+    /// Parses a line. If `bucket` is given, it overrides the bucket in the line.
     ///
     /// # Errors
-    /// A description of what is wrong with the line.
+    /// Returns a message describing why the line is invalid.
     pub(crate) fn parse(line: &[u8], bucket: Option<&str>) -> Result<Entry, String> {
-        let read: ImportRecord = serde_json::from_slice(line).map_err(|error| {
-            // The input is always a single line, so only the column is useful.
-            let place = format!(" at line {} column {}", error.line(), error.column());
-            let what = error.to_string();
-            let what = what.strip_suffix(&place).unwrap_or(&what);
-            let what = format!("{what} (column {})", error.column());
-            if what.starts_with("unknown field") {
-                unknown(&what)
-            } else {
-                what
-            }
-        })?;
+        let record: ImportRecord =
+            serde_json::from_slice(line).map_err(|error| describe_json_error(&error))?;
         let ImportRecord {
             bucket: named,
             key,
@@ -233,7 +222,7 @@ impl Entry {
             expires,
             siblings,
             properties,
-        } = read;
+        } = record;
         let bucket = bucket
             .map(str::to_owned)
             .or(named)
@@ -242,18 +231,14 @@ impl Entry {
             let texts = [&key, &r#type, &value_base64, &content_type, &expires];
             let has_content = value.is_some() || siblings.is_some() || !meta.0.is_empty();
             if has_content || texts.iter().any(|text| text.is_some()) {
-                let why = "\"properties\" cannot be combined with fields other than \"bucket\"";
-                return Err(why.to_owned());
+                let message = "\"properties\" cannot be combined with fields other than \"bucket\"";
+                return Err(message.to_owned());
             }
-            let text = |json: Json| match json {
-                Json::String(text) => text,
-                other => other.to_string(),
-            };
-            let properties = properties.into_iter();
             let properties = properties
-                .map(|(name, json)| upgrade_property(name, text(json)))
+                .into_iter()
+                .map(|(name, json)| (name, property_from_json(json)))
                 .collect();
-            changes(&properties).map_err(|why| unknown(&why))?;
+            changes(&properties).map_err(|message| with_version_hint(&message))?;
             return Ok(Entry {
                 bucket,
                 key: String::new(),
@@ -289,7 +274,7 @@ impl Entry {
         };
         if let Some(value) = crdt {
             let expires_ms = read_expires(only.expires.take())?;
-            if siblings.is_some() || !only.is_nothing() {
+            if siblings.is_some() || !only.is_empty_value() {
                 return Err(format!(
                     "unexpected field for a {}: only \"value\" and \"expires\" are allowed",
                     value.kind_name()
@@ -304,7 +289,7 @@ impl Entry {
         }
         let values = match siblings {
             None => vec![only.into_stored_value()?],
-            Some(_) if !only.is_nothing() => {
+            Some(_) if !only.is_empty_value() => {
                 return Err("\"siblings\" and a top-level value are mutually exclusive".to_owned());
             }
             Some(siblings) if siblings.is_empty() => {
@@ -323,21 +308,49 @@ impl Entry {
     }
 }
 
-/// An error about something that this version does not know, but a later one may.
-fn unknown(why: &str) -> String {
+/// Exports numbers and booleans as such, and any other property value as a string.
+fn property_to_json(text: &str) -> Json {
+    match serde_json::from_str(text) {
+        Ok(json @ (Json::Number(_) | Json::Bool(_))) => json,
+        _ => text.into(),
+    }
+}
+
+fn property_from_json(json: Json) -> String {
+    match json {
+        Json::String(text) => text,
+        other => other.to_string(),
+    }
+}
+
+fn describe_json_error(error: &serde_json::Error) -> String {
+    // The input is always a single line, so only the column is useful.
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let text = error.to_string();
+    let cause = text.strip_suffix(&position).unwrap_or(&text);
+    let message = format!("{cause} (column {})", error.column());
+    if message.starts_with("unknown field") {
+        with_version_hint(&message)
+    } else {
+        message
+    }
+}
+
+/// Appends a hint that the unrecognized input may come from a newer version.
+fn with_version_hint(message: &str) -> String {
     let version = env!("CARGO_PKG_VERSION");
-    format!("{why}; the export may require a version newer than {version}")
+    format!("{message}; the export may require a version newer than {version}")
 }
 
 fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
     let value = || value.ok_or_else(|| format!("missing field \"value\" for type {kind}"));
-    let read = match Kind::of_name(kind) {
+    let read = match Kind::from_name(kind) {
         Some(kind @ (Kind::Counter | Kind::Set | Kind::Map)) => {
             TypedValue::from_json(kind, value()?)
         }
         None if kind == "redis" => TypedValue::redis_from_json(value()?),
         _ => {
-            return Err(unknown(&format!(
+            return Err(with_version_hint(&format!(
                 "invalid \"type\" '{kind}': expected counter, set, map or redis"
             )));
         }
@@ -358,7 +371,7 @@ struct ImportRecord {
     meta: OrderedMetadata,
     expires: Option<String>,
     siblings: Option<Vec<ImportValue>>,
-    /// Instead of all others except the bucket.
+    /// Mutually exclusive with all other fields except `bucket`.
     properties: Option<BTreeMap<String, Json>>,
 }
 
@@ -374,7 +387,7 @@ struct ImportValue {
 }
 
 impl ImportValue {
-    fn is_nothing(&self) -> bool {
+    fn is_empty_value(&self) -> bool {
         self.value.is_none()
             && self.value_base64.is_none()
             && self.content_type.is_none()
@@ -406,13 +419,13 @@ impl ImportValue {
     }
 }
 
-/// Reads when a value expires, in milliseconds since the Unix epoch.
+/// Parses an expiry timestamp into milliseconds since the Unix epoch.
 fn read_expires(text: Option<String>) -> Result<Option<u64>, String> {
     let expires = text.as_deref().map(parse_timestamp).transpose();
-    expires.map_err(|why| format!("\"expires\": {why}"))
+    expires.map_err(|error| format!("\"expires\": {error}"))
 }
 
-/// Names and texts in their original order, which a map would not keep.
+/// Metadata entries in their original order, which a map would not preserve.
 #[derive(Default)]
 struct OrderedMetadata(Vec<(String, String)>);
 
@@ -510,13 +523,13 @@ mod tests {
         }
         let mut values = vec![without_expiry(value(b"v")), without_expiry(value(b"w"))];
         values[1].expires_ms = Some(1_900_000_000_000);
-        let ending = Entry {
+        let expiring = Entry {
             content: RecordPayload::Values(values),
             ..entry(Vec::new())
         };
-        let written = line(&ending);
+        let written = line(&expiring);
         assert!(written.contains("{\"value\":\"w\",\"expires\":\"2030-03-17T17:46:40.000Z\"}"));
-        assert_eq!(Entry::parse(written.as_bytes(), None), Ok(ending));
+        assert_eq!(Entry::parse(written.as_bytes(), None), Ok(expiring));
         assert_eq!(
             line(&entry(vec![value(b"v")])),
             "{\"bucket\":\"b\",\"key\":\"k/ü\\n\\\"\",\"value\":\"v\"}\n"
@@ -524,8 +537,8 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_is_wrong_with_a_line() {
-        for (line, words) in [
+    fn invalid_lines_produce_descriptive_errors() {
+        for (line, expected) in [
             ("", "EOF"),
             ("{", "EOF"),
             ("[]", "invalid length"),
@@ -585,8 +598,8 @@ mod tests {
                 "trailing",
             ),
         ] {
-            let why = Entry::parse(line.as_bytes(), None).unwrap_err();
-            assert!(why.contains(words), "{line}: {why}");
+            let message = Entry::parse(line.as_bytes(), None).unwrap_err();
+            assert!(message.contains(expected), "{line}: {message}");
         }
         let long = format!(
             "{{\"bucket\":\"b\",\"key\":\"{}\",\"value\":\"v\"}}",
@@ -618,7 +631,7 @@ mod tests {
             let read = Entry::parse(text.as_bytes(), None).unwrap();
             assert_eq!(line(&read), format!("{text}\n"));
         }
-        for (rest, words) in [
+        for (rest, expected) in [
             (r#""type":"counter""#, "missing field \"value\""),
             (r#""type":"counter","value":"x""#, "integer"),
             (r#""type":"counter","value":1.5"#, "64-bit"),
@@ -640,13 +653,13 @@ mod tests {
             ),
         ] {
             let text = format!("{{\"bucket\":\"b\",\"key\":\"k\",{rest}}}");
-            let why = Entry::parse(text.as_bytes(), None).unwrap_err();
-            assert!(why.contains(words), "{text}: {why}");
+            let message = Entry::parse(text.as_bytes(), None).unwrap_err();
+            assert!(message.contains(expected), "{text}: {message}");
         }
     }
 
     #[test]
-    fn a_line_can_have_the_properties_of_a_bucket() {
+    fn bucket_properties_round_trip() {
         let text = "{\"bucket\":\"b\",\"properties\":{\"kind\":\"set\",\"n\":2,\"r\":1,\
                     \"regions\":\"eu,us\",\"sloppy\":false,\"ttl\":\"30m\"}}\n";
         let entry = Entry::parse(text.as_bytes(), None).unwrap();
@@ -656,13 +669,14 @@ mod tests {
         };
         assert_eq!(changes(properties).unwrap().n, Some(2));
         let wrong = text.replace("\"set\"", "\"queue\"");
-        let why = Entry::parse(wrong.as_bytes(), None).unwrap_err();
-        assert!(why.contains("invalid bucket kind 'queue'"), "{why}");
+        let message = Entry::parse(wrong.as_bytes(), None).unwrap_err();
+        assert!(message.contains("invalid bucket kind 'queue'"), "{message}");
     }
 
     #[test]
-    fn the_comparison_includes_the_number_of_equal_values() {
-        let (a, b) = (value(b"a"), value(b"b"));
+    fn sibling_comparison_counts_duplicate_values() {
+        let a = value(b"a");
+        let b = value(b"b");
         let is_same = |expected: &[StoredValue], values: &[&Value]| {
             has_exactly(
                 expected,
@@ -680,9 +694,12 @@ mod tests {
         };
         let permanent = [without_expiry(a.clone())];
         assert!(!is_same(&permanent, &[&with_content_type]));
-        let mut ending = permanent.clone();
-        ending[0].expires_ms = Some(1);
-        assert!(!is_same(&ending, &[&a]), "one ends and the other does not");
-        assert!(!has_exactly(&permanent, ending.into_iter()));
+        let mut expiring = permanent.clone();
+        expiring[0].expires_ms = Some(1);
+        assert!(
+            !is_same(&expiring, &[&a]),
+            "one ends and the other does not"
+        );
+        assert!(!has_exactly(&permanent, expiring.into_iter()));
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct CaArgs {
 }
 
 impl CaArgs {
-    /// The directory that should contain the key.
+    /// Returns the CA directory, or fails if it contains no ca.pem.
     pub(crate) fn dir(&self, cluster: &ClusterArgs) -> Result<PathBuf, Failure> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
@@ -137,19 +137,21 @@ impl ConditionArgs {
 #[group(multiple = false)]
 pub(crate) struct TtlArgs {
     /// TTL, from 1s to 10 years, or none for no expiry [default for new values: the bucket's ttl]
-    #[arg(long, value_name = "DURATION", value_parser = lifetime)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_expiry)]
     ttl: Option<ExpirySpec>,
 
     /// Like --ttl, but existing values keep their expiry time
-    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl_if_new: Option<Duration>,
 }
 
 impl TtlArgs {
     /// The time to live, if one was given.
-    pub(crate) fn lifetime(self) -> Option<ExpirySpec> {
-        let if_new = |ttl: Duration| ExpirySpec::MsIfNew(ttl.as_millis() as u64);
-        self.ttl.or(self.ttl_if_new.map(if_new))
+    pub(crate) fn expiry(self) -> Option<ExpirySpec> {
+        let if_new = self
+            .ttl_if_new
+            .map(|ttl| ExpirySpec::MsIfNew(ttl.as_millis() as u64));
+        self.ttl.or(if_new)
     }
 }
 
@@ -157,17 +159,17 @@ impl TtlArgs {
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct TouchArgs {
     /// Extend the TTL to at least this duration
-    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     pub(crate) touch: Option<Duration>,
 }
 
 impl ReadArgs {
-    /// Whether any of them was given.
-    pub(crate) fn any(self) -> bool {
+    /// Returns whether `--r` or `--pr` was given.
+    pub(crate) fn has_quorum(self) -> bool {
         self.r.is_some() || self.pr.is_some()
     }
 
-    /// Sets these values in a request's options.
+    /// Returns `options` with these read quorums.
     pub(crate) fn into_options(self, options: Options) -> Options {
         Options {
             r: self.r,
@@ -178,7 +180,7 @@ impl ReadArgs {
 }
 
 impl WriteArgs {
-    /// Sets these values in a request's options.
+    /// Returns `options` with these write quorums.
     pub(crate) fn into_options(self, options: Options) -> Options {
         Options {
             w: self.w,
@@ -203,12 +205,13 @@ pub(crate) struct ValidityArgs {
 }
 
 impl ValidityArgs {
-    /// The validity. `None` means the cluster's certificate lifetime.
+    /// Returns the requested certificate lifetime, or `None` for the cluster's default.
     ///
     /// # Errors
-    /// If it is less than a day and `--short-lived` is not set. `3m` means three minutes. If a user
-    /// writes it for three months, the certificates expire before the cluster is in use.
-    pub(crate) fn valid(self) -> Result<Option<Duration>, Failure> {
+    /// Fails if the lifetime is under a day and `--short-lived` is not set. A user who writes `3m`
+    /// for three months would get three minutes, and the certificates would expire before the
+    /// cluster is in use.
+    pub(crate) fn lifetime(self) -> Result<Option<Duration>, Failure> {
         match self.validity {
             Some(valid) if valid.as_secs() == 0 => Err(Failure::Usage(
                 "--validity is too short: must be at least 1s".to_owned(),
@@ -244,23 +247,23 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a time to live: a duration, or `none`.
-pub(crate) fn lifetime(text: &str) -> Result<ExpirySpec, String> {
-    ExpirySpec::parse(text).map_err(|why| match why {
-        TtlError::Malformed => format!("expected {why}"),
-        TtlError::OutOfBounds => why.to_string(),
+pub(crate) fn parse_expiry(text: &str) -> Result<ExpirySpec, String> {
+    ExpirySpec::parse(text).map_err(|error| match error {
+        TtlError::Malformed => format!("expected {error}"),
+        TtlError::OutOfBounds => error.to_string(),
     })
 }
 
 /// Parses a time to live that cannot be `none`.
-fn ttl(text: &str) -> Result<Duration, String> {
-    let ms = ExpirySpec::parse_ms(text).map_err(|why| match why {
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ms = ExpirySpec::parse_ms(text).map_err(|error| match error {
         TtlError::Malformed => "expected a duration such as 90s, 12h or 30d".to_owned(),
-        TtlError::OutOfBounds => why.to_string(),
+        TtlError::OutOfBounds => error.to_string(),
     });
     ms.map(Duration::from_millis)
 }
 
-/// Parses the timeout of a request.
+/// Parses a request timeout.
 pub(crate) fn request_timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration(text)?;
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
@@ -295,7 +298,7 @@ mod tests {
                 validity: valid,
                 short_lived,
             }
-            .valid();
+            .lifetime();
             result.map_err(|failure| failure.to_string())
         };
         for (text, understood) in [
@@ -304,8 +307,8 @@ mod tests {
             ("90s", "90 s:"),
             ("1s", "1 s:"),
         ] {
-            let why = valid(text, false).unwrap_err();
-            assert!(why.contains(understood), "{why}");
+            let message = valid(text, false).unwrap_err();
+            assert!(message.contains(understood), "{message}");
             assert_eq!(valid(text, true), Ok(Some(duration(text).unwrap())));
         }
         assert!(valid("0s", true).unwrap_err().contains("too short"));

@@ -1,8 +1,8 @@
-//! Results on standard output, as a table for people or as JSON for programs.
+//! Prints results to standard output, as human-readable tables or as JSON.
 //!
-//! Keys, names and messages come from other clients and nodes, and may contain control characters.
-//! In a terminal, these could clear the screen or look like another line of the output. So this
-//! module escapes them in everything that it prints, except in the raw [`bytes()`] of a value.
+//! Keys, names and messages come from other clients and nodes, and may contain control characters
+//! that could clear the terminal or forge an output line. This module therefore escapes them in
+//! everything it prints, except for raw values written with [`bytes()`].
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
@@ -32,7 +32,7 @@ pub(crate) fn json(result: &impl Serialize) -> Result<(), Failure> {
     line(&serde_json::to_string(result).map_err(Failure::new)?)
 }
 
-/// Writes bytes to standard output as they are.
+/// Writes raw bytes to standard output.
 pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
@@ -56,7 +56,7 @@ pub(crate) fn warnings(warnings: &[Warning]) -> Result<(), Failure> {
         .try_for_each(|warning| line(&warning.to_string()))
 }
 
-/// Writes a value to standard output: unchanged, unless a terminal shows it.
+/// Writes a value to standard output: verbatim, or escaped if the output is a terminal.
 pub(crate) fn value(data: &[u8]) -> Result<(), Failure> {
     if !io::stdout().is_terminal() {
         return bytes(data);
@@ -100,15 +100,15 @@ fn escape_except<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
         match c {
             c if !is_escaped(c) => escaped.push(c),
             '\n' => escaped.push_str("\\n"),
-            // All of them have at most 16 bits.
+            // All unsafe characters fit in four hex digits.
             c => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
         }
     }
     escaped.into()
 }
 
-/// A key or an element as a line that stands for no other text: the text itself, or a JSON string
-/// if it has unsafe characters or begins with a quotation mark.
+/// Formats a key or set element as one unambiguous line: verbatim, or as a JSON string if it
+/// contains unsafe characters or starts with a quotation mark.
 pub(crate) fn quoted(text: &str) -> Cow<'_, str> {
     if text.starts_with('"') || text.contains(is_unsafe) {
         escape(&serde_json::Value::from(text).to_string())
@@ -119,7 +119,7 @@ pub(crate) fn quoted(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// A text as one word for a shell, for commands that the user may copy.
+/// Quotes text as a single shell word, for commands that the user may copy and paste.
 pub(crate) fn shell_word(text: &str) -> String {
     if !text.contains(is_unsafe) {
         return format!("'{}'", text.replace('\'', r"'\''"));
@@ -139,8 +139,7 @@ pub(crate) fn shell_word(text: &str) -> String {
     word + "'"
 }
 
-/// The number of columns of the terminal that shows the results. `None` if they do not go to a
-/// terminal.
+/// Returns the terminal width in columns, or `None` if standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok()?;
     (size.ws_col > 0).then(|| usize::from(size.ws_col))
@@ -158,7 +157,7 @@ pub(crate) fn remark(line: &str) {
     }
 }
 
-/// A table for people.
+/// A human-readable table.
 pub(crate) struct Table(comfy_table::Table);
 
 impl Table {
@@ -169,14 +168,14 @@ impl Table {
             .add_row(cells.map(|cell| escape(cell.as_ref()).into_owned()));
     }
 
-    /// Aligns all columns except the first ones to the right.
+    /// Right-aligns all columns but the first `except`.
     pub(crate) fn align_right(&mut self, except: usize) {
         for column in self.0.column_iter_mut().skip(except) {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
 
-    /// Formats the table, without spaces at the ends of its lines.
+    /// Renders the table without trailing whitespace.
     pub(crate) fn trim_fmt(&self) -> String {
         self.0.trim_fmt()
     }
@@ -196,15 +195,18 @@ pub(crate) fn table(headings: &[&str]) -> Table {
     Table(table)
 }
 
-/// Adds the fencing token of a write to its result, if there is one.
-pub(crate) fn with_token(mut document: serde_json::Value, token: Option<u64>) -> serde_json::Value {
+/// Adds a write's fencing token, if any, to its JSON result.
+pub(crate) fn with_fencing_token(
+    mut document: serde_json::Value,
+    token: Option<u64>,
+) -> serde_json::Value {
     if let Some(token) = token {
         document["fencing_token"] = token.into();
     }
     document
 }
 
-/// Formats a value for JSON, unless it is text.
+/// Returns a binary value in base64, or `None` if the value is text.
 pub(crate) fn value_base64(value: &Value) -> Option<String> {
     value.text().is_none().then(|| STANDARD.encode(&value.data))
 }
@@ -219,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_text_controls_a_terminal_or_forges_a_line() {
+    fn control_characters_are_escaped() {
         assert_eq!(
             escape("a\x1b[2J\nb\u{9b}\u{202e}"),
             r"a\u001b[2J\nb\u009b\u202e"
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_has_a_line_of_its_own() {
+    fn quoted_keys_are_unambiguous_single_lines() {
         for plain in ["a b", r"a\nb", "it's", "ü"] {
             assert_eq!(quoted(plain), plain);
         }
@@ -246,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_reads_a_word_unchanged() {
+    fn shell_words_round_trip_through_bash() {
         for text in ["a b", "it's $HOME", "a\n'\\\x1b[2J\u{202e}ü1"] {
             let echo = format!("printf %s {}", shell_word(text));
-            let shown = std::process::Command::new("bash")
+            let printed = std::process::Command::new("bash")
                 .args(["-c", &echo])
                 .output()
                 .unwrap();
-            assert_eq!(String::from_utf8(shown.stdout).unwrap(), text, "{echo}");
+            assert_eq!(String::from_utf8(printed.stdout).unwrap(), text, "{echo}");
         }
     }
 }

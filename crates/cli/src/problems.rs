@@ -1,4 +1,4 @@
-//! The files that a run has skipped, and its errors.
+//! Collects the skipped files and errors of an import or verification.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,8 +8,8 @@ use serde::Serialize;
 use crate::output;
 use crate::tree::SkipReason;
 
-/// How many files of each kind are listed individually. The others are only counted, because the
-/// list is kept in memory and no user reads a thousand lines.
+/// The maximum number of skipped files, and of errors, that are listed individually. The rest are
+/// only counted, to bound memory use and keep the output readable.
 const LISTED_MAX: usize = 100;
 
 /// The skipped files and the errors of a run.
@@ -63,7 +63,7 @@ impl ErrorReport {
         self.failed
     }
 
-    /// Prints the listed files and errors to standard error, and the number of the others.
+    /// Prints the listed files and errors to standard error, followed by a count of the rest.
     pub(crate) fn print(&self) {
         for (path, reason) in &self.skips {
             let path = output::escape(path);
@@ -74,10 +74,8 @@ impl ErrorReport {
             output::remark(&format!("skipped {unlisted} more"));
         }
         for problem in &self.failures {
-            let (item, reason) = (
-                output::escape(&problem.item),
-                output::escape(&problem.reason),
-            );
+            let item = output::escape(&problem.item);
+            let reason = output::escape(&problem.reason);
             output::remark(&format!("failed {item}: {reason}"));
         }
         let unlisted = self.failed - self.failures.len() as u64;
@@ -86,7 +84,8 @@ impl ErrorReport {
         }
     }
 
-    /// The same data as JSON: `skipped` by reason, and lists of at most [`LISTED_MAX`] entries.
+    /// Returns the report as JSON: skip counts by reason, and lists of at most [`LISTED_MAX`]
+    /// entries.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let by_reason: BTreeMap<&str, u64> = SkipReason::ALL
             .iter()

@@ -1,4 +1,5 @@
-//! The progress of a run over many items: a bar on a terminal, and regular lines elsewhere.
+//! Progress reporting for bulk operations: a progress bar on a terminal, and periodic lines
+//! otherwise.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use crate::output::{human_bytes, remark};
 
-/// The interval between two lines if there is no terminal. It is short enough to show that the
-/// process works, and long enough for a log.
+/// The interval between progress lines without a terminal: short enough to show that the process is
+/// alive, and long enough not to flood a log.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Progress in items, such as files, and in bytes.
@@ -20,14 +21,14 @@ pub(crate) struct RunProgress {
     bytes_total: Option<u64>,
     done: u64,
     bytes: u64,
-    began: Instant,
+    started: Instant,
     /// The progress bar. `None` if standard error is not a terminal.
     bar: Option<ProgressBar>,
     lines: Interval,
 }
 
 impl RunProgress {
-    /// Starts at zero. The totals are given if they are known.
+    /// Starts reporting from zero. Pass the totals if they are known.
     pub(crate) fn start(
         noun: &'static str,
         total: Option<u64>,
@@ -40,8 +41,8 @@ impl RunProgress {
                 (None, Some(bytes)) => ("{bar:30} {msg}, {eta} left", Some(bytes)),
                 (None, None) => ("{spinner} {msg}", None),
             };
-            let style = ProgressStyle::with_template(template);
-            let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+            let style = ProgressStyle::with_template(template)
+                .unwrap_or_else(|_| ProgressStyle::default_bar());
             match length {
                 Some(length) => ProgressBar::new(length).with_style(style),
                 None => ProgressBar::new_spinner().with_style(style),
@@ -55,7 +56,7 @@ impl RunProgress {
             bytes_total,
             done: 0,
             bytes: 0,
-            began: Instant::now(),
+            started: Instant::now(),
             bar,
             lines,
         }
@@ -66,8 +67,8 @@ impl RunProgress {
         self.done += 1;
         self.bytes += size;
         if let Some(bar) = &self.bar {
-            // With many items, update the text only for every 64th, because formatting it may take
-            // longer than processing an item.
+            // With many items, update the message only on every 64th, because formatting it can
+            // take longer than processing an item.
             if self.done.is_multiple_of(64) || self.total.is_some_and(|t| t < 10_000) {
                 bar.set_message(self.describe());
             }
@@ -78,10 +79,11 @@ impl RunProgress {
         }
     }
 
-    /// Shows these numbers, for work that counts by itself. `total` is the number of items, as far
-    /// as it is known.
+    /// Sets the absolute progress, for operations that keep their own counters. `total` is the
+    /// expected number of items, if known.
     pub(crate) fn show(&mut self, done: u64, bytes: u64, total: Option<u64>) {
-        (self.done, self.bytes) = (done, bytes);
+        self.done = done;
+        self.bytes = bytes;
         let Some(bar) = &self.bar else {
             self.total = total;
             return;
@@ -100,7 +102,7 @@ impl RunProgress {
     }
 
     /// Waits until the next line is due.
-    pub(crate) async fn due(&mut self) {
+    pub(crate) async fn tick(&mut self) {
         self.lines.tick().await;
     }
 
@@ -111,8 +113,8 @@ impl RunProgress {
         }
     }
 
-    /// Lets `print` write lines above the progress bar.
-    pub(crate) fn above<T>(&self, print: impl FnOnce() -> T) -> T {
+    /// Hides the progress bar while `print` runs, so that its output appears above the bar.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
         match &self.bar {
             Some(bar) => bar.suspend(print),
             None => print(),
@@ -120,20 +122,21 @@ impl RunProgress {
     }
 
     fn describe(&self) -> String {
-        let of = |total: Option<String>| total.map_or_else(String::new, |t| format!(" of {t}"));
-        let seconds = self.began.elapsed().as_secs_f64().max(0.001);
+        let of_total =
+            |total: Option<String>| total.map_or_else(String::new, |t| format!(" of {t}"));
+        let seconds = self.started.elapsed().as_secs_f64().max(0.001);
         format!(
             "{}{} {}, {}{}, {:.0} per second",
             self.done,
-            of(self.total.map(|t| t.to_string())),
+            of_total(self.total.map(|t| t.to_string())),
             self.noun,
             human_bytes(self.bytes),
-            of(self.bytes_total.map(human_bytes)),
+            of_total(self.bytes_total.map(human_bytes)),
             self.done as f64 / seconds
         )
     }
 
-    /// Removes the bar, because the result follows.
+    /// Clears the progress bar before the result is printed.
     pub(crate) fn finish(self) {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();

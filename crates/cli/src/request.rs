@@ -1,4 +1,4 @@
-//! A request for one key: the arguments that all such commands share, and how they send it.
+//! The arguments and the request path shared by all single-key commands.
 
 use std::future::IntoFuture;
 use std::time::Duration;
@@ -49,8 +49,8 @@ pub(crate) struct KeyArgs {
 }
 
 impl KeyArgs {
-    /// Sends a request. `build` creates it, and `explain` is its method of this name. Returns the
-    /// result, and the explanation if the user wants one.
+    /// Sends the request created by `build`, wrapping it with `explain` if `--explain` is set.
+    /// Returns the result and the trace, if any.
     pub(crate) fn send<R, T>(
         &self,
         format: Format,
@@ -82,7 +82,8 @@ impl KeyArgs {
                 (request.await, None)
             })
         })?;
-        // Every CRDT kind supports deletes, so the node cannot know which one to recommend.
+        // Every CRDT kind supports deletes, so the node cannot know which kind to suggest in the
+        // error.
         if let Some(kind) = self.expected_kind
             && let Err(Error::Rejected { rejection, .. }) = &mut result
             && let Rejection::BucketMismatch(mismatch) = rejection
@@ -99,7 +100,7 @@ impl KeyArgs {
         let actual = tokio::time::timeout(timeout, bucket.manage(BucketAction::Show))
             .await
             .map_err(|_| Failure::new("bucket lookup timed out; the request was not sent"))?
-            .map_err(|error| Failure::of_request(&error))?;
+            .map_err(|error| Failure::from_client_error(&error))?;
         if actual.has_fixed_kind() && actual.kind != expected.name() {
             return Err(Failure::new(format!(
                 "wrong bucket kind: '{}' has kind {}, expected {expected}; check the bucket name \
@@ -110,8 +111,8 @@ impl KeyArgs {
         Ok(())
     }
 
-    /// The error for a key without a value.
-    pub(crate) fn absent(&self) -> Failure {
+    /// Returns the "key not found" error.
+    pub(crate) fn key_not_found(&self) -> Failure {
         Failure::NotFound(format!(
             "key '{}' not found in bucket '{}'",
             self.key, self.bucket

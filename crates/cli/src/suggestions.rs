@@ -87,7 +87,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
 ];
 
 /// Replaces the suggestions of an unknown-subcommand error. Other errors pass unchanged.
-pub(crate) fn improve(mut error: Error, root: &Command, arguments: &[OsString]) -> Error {
+pub(crate) fn add_suggestions(mut error: Error, root: &Command, arguments: &[OsString]) -> Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand).cloned()
     else {
         return error;
@@ -96,15 +96,15 @@ pub(crate) fn improve(mut error: Error, root: &Command, arguments: &[OsString]) 
         return error;
     }
     // Commands are nested at most two levels deep.
-    let mut preceding = arguments.iter().take_while(|one| **one != *word);
-    let group = preceding.find_map(|one| root.find_subcommand(one));
+    let mut preceding = arguments.iter().take_while(|argument| **argument != *word);
+    let group = preceding.find_map(|argument| root.find_subcommand(argument));
     let prefix = group.map_or(String::new(), |group| format!("{} ", group.get_name()));
 
     let mut commands = synonyms(&format!("{prefix}{word}"));
     if commands.is_empty() && group.is_none() {
         let groups = root
             .get_subcommands()
-            .filter(|one| one.find_subcommand(&word).is_some());
+            .filter(|command| command.find_subcommand(&word).is_some());
         commands.extend(groups.map(|group| format!("{} {word}", group.get_name())));
     }
     if commands.is_empty() {
@@ -157,10 +157,10 @@ mod tests {
     use crate::Cli;
 
     fn parse_error(line: &str) -> Error {
-        let arguments = Vec::from_iter(line.split(' ').map(OsString::from));
+        let arguments: Vec<_> = line.split(' ').map(OsString::from).collect();
         let parser = Cli::command().no_binary_name(true);
         let error = parser.try_get_matches_from(&arguments).unwrap_err();
-        improve(error, &Cli::command(), &arguments)
+        add_suggestions(error, &Cli::command(), &arguments)
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Maps directories to keys: finds every regular file under a directory, in order, with its key in
-//! a bucket.
+//! Walks directory trees in sorted order, and maps each regular file to a key.
 
 use std::fs::{self, DirEntry};
 use std::io;
@@ -11,7 +10,7 @@ use quorate_protocol::KEY_BYTES_MAX;
 /// A directory on the command line: `PATH`, or `NAME=PATH` for keys that begin with `NAME/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SourceDirectory {
-    /// The prefix of each key, with its `/`. May be empty.
+    /// The key prefix, including its trailing `/`. May be empty.
     prefix: String,
     path: PathBuf,
 }
@@ -27,11 +26,11 @@ impl FromStr for SourceDirectory {
 
     /// Text that begins with `/`, `./` or `../` is always a path, even if it contains `=`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let plain = ["/", "./", "../"]
+        let is_plain_path = ["/", "./", "../"]
             .iter()
             .any(|start| text.starts_with(start));
         let (name, path) = match text.split_once('=') {
-            Some((name, path)) if !plain => (name.trim_end_matches('/'), path),
+            Some((name, path)) if !is_plain_path => (name.trim_end_matches('/'), path),
             _ => ("", text),
         };
         if path.is_empty() {
@@ -49,16 +48,14 @@ impl FromStr for SourceDirectory {
     }
 }
 
-/// An entry that a walk finds.
+/// An entry yielded by [`Walk`].
 #[derive(Debug)]
 pub(crate) enum WalkEntry {
     /// A regular file that can be stored as a value.
     File {
-        /// Its key.
         key: String,
-        /// Its path.
         path: PathBuf,
-        /// Its size when the walk found it, in bytes.
+        /// The size in bytes at the time of the walk.
         size: u64,
     },
     /// An entry that is skipped on purpose.
@@ -70,21 +67,21 @@ pub(crate) enum WalkEntry {
 /// Why an entry is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SkipReason {
-    /// The file is larger than the maximum size of a value.
+    /// The file exceeds the maximum value size.
     ValueTooLarge,
-    /// The key would be longer than the maximum length of a key.
+    /// The key would exceed the maximum key length.
     KeyTooLong,
     /// The name is not UTF-8, but keys must be.
     NotUtf8,
-    /// A symbolic link. Links are not followed: their target is either stored under its own path,
-    /// or is outside of the directory.
+    /// A symbolic link. Links are not followed, because the target is either imported under its own
+    /// path or lies outside the directory.
     Symlink,
     /// A socket, a pipe or a device.
     NotAFile,
 }
 
 impl SkipReason {
-    /// Every reason.
+    /// All variants.
     pub(crate) const ALL: [SkipReason; 5] = [
         SkipReason::ValueTooLarge,
         SkipReason::KeyTooLong,
@@ -93,7 +90,7 @@ impl SkipReason {
         SkipReason::NotAFile,
     ];
 
-    /// The name of the reason in JSON.
+    /// Returns the reason's identifier in JSON output.
     pub(crate) fn name(self) -> &'static str {
         match self {
             SkipReason::ValueTooLarge => "value_too_large",
@@ -104,7 +101,7 @@ impl SkipReason {
         }
     }
 
-    /// The reason as text.
+    /// Returns a human-readable description.
     pub(crate) fn describe(self) -> &'static str {
         match self {
             SkipReason::ValueTooLarge => "file exceeds the value size limit",
@@ -120,8 +117,8 @@ impl SkipReason {
 /// on the entries of the open directories, not on the size of the tree.
 pub(crate) struct Walk<'a> {
     roots: std::slice::Iter<'a, SourceDirectory>,
-    /// The open directories, the innermost last. Each has the key prefix of its entries, and the
-    /// entries that are still to be visited, the next one last.
+    /// The stack of open directories, innermost last. Each holds its key prefix and its unvisited
+    /// entries in reverse order.
     open: Vec<(String, Vec<DirEntry>)>,
     value_bytes_max: u64,
 }
@@ -136,7 +133,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Opens a directory. Returns the error if that fails.
+    /// Pushes a directory onto the stack. Returns an `Unreadable` entry if it cannot be read.
     fn enter(&mut self, prefix: String, path: &Path) -> Option<WalkEntry> {
         let entries =
             fs::read_dir(path).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
@@ -150,7 +147,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Classifies an entry of a directory, or opens it if it is a directory itself.
+    /// Classifies a directory entry, or descends into it if it is a directory.
     fn visit(&mut self, prefix: &str, entry: &DirEntry) -> Option<WalkEntry> {
         let path = entry.path();
         let name = entry.file_name();
@@ -158,7 +155,7 @@ impl<'a> Walk<'a> {
             return Some(WalkEntry::Skipped(path, SkipReason::NotUtf8));
         };
         let key = format!("{prefix}{name}");
-        // The metadata of the entry itself, not of the target of a link.
+        // `DirEntry::metadata` does not follow symbolic links.
         let metadata = match entry.metadata() {
             Ok(metadata) => metadata,
             Err(error) => return Some(WalkEntry::Unreadable(path, error)),
@@ -213,30 +210,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_may_name_a_prefix() {
+    fn source_directory_parses_an_optional_prefix() {
         let root = |text: &str| text.parse::<SourceDirectory>().map(|r| (r.prefix, r.path));
-        let is = |prefix: &str, path: &str| Ok((prefix.to_owned(), PathBuf::from(path)));
-        assert_eq!(root("src"), is("", "src"));
-        assert_eq!(root("serde-1.0=/x/serde=1"), is("serde-1.0/", "/x/serde=1"));
-        assert_eq!(root("a/b/=c"), is("a/b/", "c"));
-        assert_eq!(root("/a=b/c"), is("", "/a=b/c"));
-        assert_eq!(root("./a=b"), is("", "./a=b"));
+        let parsed = |prefix: &str, path: &str| Ok((prefix.to_owned(), PathBuf::from(path)));
+        assert_eq!(root("src"), parsed("", "src"));
+        assert_eq!(
+            root("serde-1.0=/x/serde=1"),
+            parsed("serde-1.0/", "/x/serde=1")
+        );
+        assert_eq!(root("a/b/=c"), parsed("a/b/", "c"));
+        assert_eq!(root("/a=b/c"), parsed("", "/a=b/c"));
+        assert_eq!(root("./a=b"), parsed("", "./a=b"));
         assert!(root("a=").is_err());
         assert!(root("").is_err());
     }
 
     #[test]
     #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-    fn a_walk_is_in_order_and_skips_what_cannot_be_a_value() {
+    fn walk_is_sorted_and_skips_unsupported_entries() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::create_dir_all(at("b/c")).unwrap();
-        fs::create_dir(at("empty")).unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        fs::create_dir_all(path_of("b/c")).unwrap();
+        fs::create_dir(path_of("empty")).unwrap();
         for (name, size) in [("z", 0), ("a", 3), ("b/c/d", 10), ("b/large", 11)] {
-            fs::write(at(name), vec![b'x'; size]).unwrap();
+            fs::write(path_of(name), vec![b'x'; size]).unwrap();
         }
-        std::os::unix::fs::symlink(at("a"), at("link")).unwrap();
-        std::os::unix::fs::symlink(dir.path(), at("loop")).unwrap();
+        std::os::unix::fs::symlink(path_of("a"), path_of("link")).unwrap();
+        std::os::unix::fs::symlink(dir.path(), path_of("loop")).unwrap();
         fs::write(dir.path().join(std::ffi::OsStr::from_bytes(b"n\xff")), b"").unwrap();
 
         let roots = ["x", ""].map(|prefix| SourceDirectory {
@@ -246,7 +246,7 @@ mod tests {
                 format!("{prefix}/")
             },
             path: if prefix.is_empty() {
-                at("b")
+                path_of("b")
             } else {
                 dir.path().to_owned()
             },
@@ -256,7 +256,7 @@ mod tests {
         for found in Walk::new(&roots, 10) {
             match found {
                 WalkEntry::File { key, size, .. } => files.push((key, size)),
-                WalkEntry::Skipped(_, why) => skips.push(why),
+                WalkEntry::Skipped(_, reason) => skips.push(reason),
                 WalkEntry::Unreadable(path, error) => panic!("{}: {error}", path.display()),
             }
         }

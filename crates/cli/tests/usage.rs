@@ -2,18 +2,18 @@
 
 use std::process::Command;
 
+/// Runs the binary with one argument, and returns its exit code and standard output.
+fn run(argument: &str) -> (Option<i32>, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .arg(argument)
+        .output()
+        .expect("it runs");
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    (output.status.code(), stdout)
+}
+
 #[test]
 fn the_binary_prints_its_version_and_its_commands() {
-    let run = |argument: &str| {
-        let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
-            .arg(argument)
-            .output()
-            .expect("it runs");
-        (
-            output.status.code(),
-            String::from_utf8(output.stdout).expect("text"),
-        )
-    };
     let (code, version) = run("--version");
     assert_eq!(
         (code, version.as_str()),
@@ -26,55 +26,11 @@ fn the_binary_prints_its_version_and_its_commands() {
     assert_eq!(code, Some(0));
     for command in [
         "dev", "init", "server", "ready", "get", "put", "delete", "expire", "persist", "list",
-        "import", "export", "verify", "bench", "sim",
+        "import", "export", "verify", "bench",
     ] {
         assert!(
             help.contains(&format!("\n  {command} ")),
             "{command} is missing:\n{help}"
         );
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_simulator_runs_some_seeds() {
-    let mut sim = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    let output = sim
-        .args(["sim", "--seeds", "0..4", "--profile", "calm", "-o", "json"])
-        .output()
-        .expect("it runs");
-    let text = String::from_utf8(output.stdout).expect("text");
-    assert!(
-        output.status.success() && text.contains("\"seeds\":4"),
-        "{text}"
-    );
-    let wrong = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .args(["sim", "--seeds", "4.."])
-        .output()
-        .expect("it runs");
-    assert_eq!(wrong.status.code(), Some(2));
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_simulator_prints_node_logs_without_changing_the_trace() {
-    let stderr_of = |arguments: &[&str]| {
-        let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
-            .args(["sim", "--seeds", "1"])
-            .args(arguments)
-            .env_remove("QUORATE_LOG")
-            .output()
-            .expect("it runs");
-        String::from_utf8(output.stderr).expect("text")
-    };
-    let trace = |text: &str| {
-        let line = text.lines().find(|line| line.starts_with("   trace "));
-        line.expect("a trace").to_owned()
-    };
-    let quiet = stderr_of(&[]);
-    let logged = stderr_of(&["--log", "quorate_node=debug"]);
-    assert!(!quiet.contains("quorate_node"), "{quiet}");
-    let is_node_line = |line: &str| line.contains("sim{time=") && line.contains(" node=");
-    assert!(logged.lines().any(is_node_line), "{logged}");
-    assert_eq!(trace(&quiet), trace(&logged));
 }

@@ -10,7 +10,7 @@ use crate::entry::Entry;
 use crate::explain::ExplainOutput;
 use crate::fencing::impl_write_request;
 use crate::options::write_options;
-use crate::requests::{RequestBuilder, unexpected};
+use crate::requests::{RequestBuilder, unexpected_response};
 use crate::writes::{DeleteRequest, PutRequest};
 
 const NO_SESSIONS: &str = "batches do not support sessions; use a client without a session";
@@ -87,13 +87,12 @@ impl BatchRequest {
         }
         let output = self.builder.send(Request::Write).await;
         output.and_then(|response| match response {
-            Response::Keys(keys) => {
-                let contexts = keys.iter().map(|key| key.context().clone());
-                Ok(contexts
-                    .map(|context| (!context.is_empty()).then(|| context.into()))
-                    .collect())
-            }
-            other => Err(unexpected(&other, true)),
+            Response::Keys(keys) => Ok(keys
+                .iter()
+                .map(|key| key.context().clone())
+                .map(|context| (!context.is_empty()).then(|| context.into()))
+                .collect()),
+            other => Err(unexpected_response(&other, true)),
         })
     }
 }

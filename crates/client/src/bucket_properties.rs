@@ -9,7 +9,7 @@ use crate::bucket::Bucket;
 use crate::client::Client;
 use crate::error::Error;
 use crate::quorum::IntoQuorum;
-use crate::requests::{BoxFuture, RequestBuilder, unexpected};
+use crate::requests::{BoxFuture, RequestBuilder, unexpected_response};
 use crate::ttl::Ttl;
 
 /// The data type of a bucket's values.
@@ -243,10 +243,11 @@ impl EnsureBucketRequest {
 
     async fn run(self) -> Result<Bucket, Error> {
         self.builder.validate()?;
-        let (client, wanted) = (self.builder.client, self.builder.request);
+        let client = self.builder.client;
+        let changes = self.builder.request;
         let bucket = client.bucket(self.name);
-        if !has(&bucket.properties().await?.0, &wanted) {
-            bucket.manage(BucketAction::Set(wanted)).await?;
+        if !is_up_to_date(&bucket.properties().await?.0, &changes) {
+            bucket.manage(BucketAction::Set(changes)).await?;
         }
         Ok(bucket)
     }
@@ -261,33 +262,33 @@ impl IntoFuture for EnsureBucketRequest {
     }
 }
 
-/// Whether a bucket was created and has these properties.
-fn has(known: &quorate_protocol::BucketDescription, wanted: &PropertyChanges) -> bool {
+/// Returns whether the bucket was created explicitly and already has the desired properties.
+fn is_up_to_date(current: &quorate_protocol::BucketDescription, desired: &PropertyChanges) -> bool {
     use quorate_protocol::ExpirySpec::{Ms, Unlimited};
 
-    fn is<T: PartialEq>(known: T, wanted: &Option<T>) -> bool {
-        wanted.as_ref().is_none_or(|wanted| *wanted == known)
+    fn satisfies<T: PartialEq>(current: T, desired: &Option<T>) -> bool {
+        desired.as_ref().is_none_or(|desired| *desired == current)
     }
-    let ttl = known.ttl_ms.map_or(Unlimited, Ms);
-    known.created
-        && is(
-            &*known.kind,
-            &wanted.kind.map(quorate_protocol::BucketKind::name),
+    let ttl = current.ttl_ms.map_or(Unlimited, Ms);
+    current.created
+        && satisfies(&*current.kind, &desired.kind.map(BucketKind::name))
+        && satisfies(
+            current.group_by.clone().unwrap_or_default(),
+            &desired.group_by,
         )
-        && is(known.group_by.clone().unwrap_or_default(), &wanted.group_by)
-        && is(known.consistency, &wanted.consistency)
-        && is(&*known.keyspace, &wanted.keyspace.as_deref())
-        && is(known.n, &wanted.n)
-        && (wanted.regions.is_none() || known.regions == wanted.regions)
-        && is(known.r.clone(), &wanted.r.map(|q| q.to_string()))
-        && is(known.w.clone(), &wanted.w.map(|q| q.to_string()))
-        && is(known.pr.clone(), &wanted.pr.map(|q| q.to_string()))
-        && is(known.pw.clone(), &wanted.pw.map(|q| q.to_string()))
-        && is(known.dw.clone(), &wanted.dw.map(|q| q.to_string()))
-        && is(known.max_siblings, &wanted.max_siblings)
-        && is(ttl, &wanted.ttl)
-        && is(known.sloppy, &wanted.sloppy)
-        && is(known.local_conditions, &wanted.local_conditions)
+        && satisfies(current.consistency, &desired.consistency)
+        && satisfies(&*current.keyspace, &desired.keyspace.as_deref())
+        && satisfies(current.n, &desired.n)
+        && (desired.regions.is_none() || current.regions == desired.regions)
+        && satisfies(current.r.clone(), &desired.r.map(|q| q.to_string()))
+        && satisfies(current.w.clone(), &desired.w.map(|q| q.to_string()))
+        && satisfies(current.pr.clone(), &desired.pr.map(|q| q.to_string()))
+        && satisfies(current.pw.clone(), &desired.pw.map(|q| q.to_string()))
+        && satisfies(current.dw.clone(), &desired.dw.map(|q| q.to_string()))
+        && satisfies(current.max_siblings, &desired.max_siblings)
+        && satisfies(ttl, &desired.ttl)
+        && satisfies(current.sloppy, &desired.sloppy)
+        && satisfies(current.local_conditions, &desired.local_conditions)
 }
 
 impl Bucket {
@@ -354,7 +355,7 @@ impl Client {
     pub async fn buckets(&self) -> Result<Vec<BucketDescription>, Error> {
         match self.call(Request::Buckets, None).await? {
             Response::Buckets(buckets) => Ok(buckets.into_iter().map(BucketDescription).collect()),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 }

@@ -1,16 +1,15 @@
 //! The retry budget: a token bucket that limits hedged requests and retries.
 //!
-//! Sending a request twice helps while few requests need it. If all of them need it, the cluster is
-//! overloaded, and twice as many requests make that worse. So each request adds a fraction of one
-//! extra request to a budget, and each hedge or retry takes a whole one out. The budget has a
-//! maximum, which is the size of a burst.
+//! Resending helps as long as few requests need it. If all of them do, the cluster is overloaded,
+//! and doubling the traffic makes that worse. Each request therefore deposits a fraction of a
+//! token, and each hedge or retry spends a whole token. The bucket's capacity is the burst size.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The cost of one extra request. Each request adds `percent` to the budget.
 const COST: u64 = 100;
 
-/// Shared by all clones of a client.
+/// A token bucket for retries or hedges, shared by all clones of a client.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     left: AtomicU64,
@@ -29,20 +28,22 @@ impl RetryBudget {
         }
     }
 
-    /// Adds the share of one request.
+    /// Credits the budget for one regular request.
     pub(crate) fn deposit(&self) {
-        // In normal operation the budget is full. Then write nothing, because other threads read
-        // the same memory.
+        // The budget is normally full. Skipping the write then avoids contention with other threads
+        // that read the counter.
         if self.left.load(Relaxed) < self.max {
-            let raised = |left: u64| Some((left + self.percent).min(self.max));
-            let _ = self.left.fetch_update(Relaxed, Relaxed, raised);
+            let _ = self.left.fetch_update(Relaxed, Relaxed, |balance| {
+                Some((balance + self.percent).min(self.max))
+            });
         }
     }
 
-    /// Takes out one extra request. Returns false if the budget is too low.
+    /// Debits the cost of one extra request. Returns `false` if the budget is exhausted.
     pub(crate) fn try_spend(&self) -> bool {
-        let reduced = |left: u64| left.checked_sub(COST);
-        self.left.fetch_update(Relaxed, Relaxed, reduced).is_ok()
+        self.left
+            .fetch_update(Relaxed, Relaxed, |balance| balance.checked_sub(COST))
+            .is_ok()
     }
 }
 
@@ -51,13 +52,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_of_requests_and_a_burst_may_be_spent() {
+    fn budget_allows_a_burst_plus_a_percentage_of_requests() {
         let budget = RetryBudget::new(20, 3);
-        let spend = || (0..100).take_while(|_| budget.try_spend()).count();
-        assert_eq!((spend(), spend()), (3, 0));
-        (0..10).for_each(|_| budget.deposit());
-        assert_eq!(spend(), 2);
-        (0..1_000).for_each(|_| budget.deposit());
-        assert_eq!(spend(), 3);
+        let spend_all = || (0..100).take_while(|_| budget.try_spend()).count();
+        assert_eq!(spend_all(), 3);
+        assert_eq!(spend_all(), 0);
+        for _ in 0..10 {
+            budget.deposit();
+        }
+        assert_eq!(spend_all(), 2);
+        for _ in 0..1_000 {
+            budget.deposit();
+        }
+        assert_eq!(spend_all(), 3);
     }
 }

@@ -19,14 +19,13 @@ use crate::regions::{RegionPolicy, Regions};
 use crate::routing::Router;
 use crate::session::Session;
 
-/// How many percent of the reads may be hedged, and the size of a burst. Nodes use the same limits
-/// among themselves. After a node has stopped, its reads use up hedges until the node is known to
-/// be silent.
+/// The percentage of reads that may be hedged, and the burst size. Nodes apply the same limits to
+/// their own hedges. Reads sent to a stopped node consume hedges until it is marked unresponsive.
 const HEDGES_PERCENT: u64 = 10;
 const HEDGES_BURST: u64 = 32;
 
-/// How many percent of the requests may be retried, and the size of a burst. The burst covers all
-/// the requests that a node had when it stopped.
+/// The percentage of requests that may be retried, and the burst size. The burst covers all
+/// requests that were in flight on a node when it stopped.
 const RETRIES_PERCENT: u64 = 20;
 const RETRIES_BURST: u64 = 1_000;
 
@@ -38,11 +37,11 @@ const RETRIES_BURST: u64 = 1_000;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
-    /// The trace that its requests belong to.
+    /// The distributed trace that this client's requests join.
     pub(crate) trace: Option<Trace>,
-    /// The session in which it makes its requests.
+    /// The session whose guarantees apply to this client's requests.
     pub(crate) session: Option<Session>,
-    /// Whether its requests are the cluster's own commands, which may touch internal buckets.
+    /// Whether requests are sent as admin commands, which may access internal buckets.
     pub(crate) is_admin: bool,
     /// The default request timeout.
     pub(crate) timeout: Duration,
@@ -61,14 +60,14 @@ impl fmt::Debug for Client {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) transport: Transport,
-    /// The configured addresses, where the client looked for nodes at first.
+    /// The configured seed addresses.
     pub(crate) endpoints: Vec<String>,
-    /// The cluster by the newest layout that the client knows.
+    /// The routes and connections for the newest known layout.
     pub(crate) view: Mutex<Arc<ClusterView>>,
-    /// Which region gets the requests.
+    /// The region selection and failover state.
     regions: Mutex<Regions>,
-    /// Locked while a task looks for a newer layout, so that many requests cause one search. Holds
-    /// the time of the last search that found none.
+    /// Held during a layout refresh, so that concurrent requests share one refresh. Stores the time
+    /// of the last refresh that found no newer layout.
     pub(crate) refreshing: tokio::sync::Mutex<Option<Instant>>,
     /// Cached key groupings per bucket, used to route requests directly to a replica. If a grouping
     /// is unknown, a node forwards the request.
@@ -79,12 +78,12 @@ pub(crate) struct Shared {
     pub(crate) hedges: RetryBudget,
     pub(crate) retries: RetryBudget,
     pub(crate) metrics: ClientMetrics,
-    /// The watches own a clone of the client. They end with the last watch.
+    /// Weak, because a registry owns a clone of the client. It is dropped with its last watch.
     pub(crate) watches: Mutex<Weak<WatchRegistry>>,
     pub(crate) lock_watches: Mutex<Weak<WatchRegistry>>,
 }
 
-/// The cluster according to one layout.
+/// The routing table and node connections for one layout version.
 #[derive(Debug)]
 pub(crate) struct ClusterView {
     pub(crate) layout: Arc<Layout>,
@@ -98,50 +97,66 @@ impl Shared {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers whether a bucket has groups.
-    pub(crate) fn learn_groups(&self, bucket: &BucketDescription) {
-        let groupings = self.groupings.lock();
-        let mut known = groupings.unwrap_or_else(PoisonError::into_inner);
+    /// Caches a bucket's key grouping for routing.
+    pub(crate) fn cache_grouping(&self, bucket: &BucketDescription) {
+        let mut groupings = self
+            .groupings
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         match KeyGrouping::new(&bucket.kind, bucket.group_by.as_deref()) {
-            KeyGrouping::None => _ = known.remove(&bucket.name),
-            grouping => _ = known.insert(bucket.name.clone(), grouping),
+            KeyGrouping::None => _ = groupings.remove(&bucket.name),
+            grouping => _ = groupings.insert(bucket.name.clone(), grouping),
         }
     }
 
-    /// The grouping of the bucket of a request, as far as the client knows it.
+    /// Returns the cached key grouping of the request's bucket, or the default if none is cached.
     pub(crate) fn grouping(&self, request: &Request) -> KeyGrouping {
-        let groupings = self.groupings.lock();
-        let known = groupings.unwrap_or_else(PoisonError::into_inner);
-        let grouping = request.buckets().next().and_then(|name| known.get(name));
-        grouping.cloned().unwrap_or_default()
+        let groupings = self
+            .groupings
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        request
+            .buckets()
+            .next()
+            .and_then(|name| groupings.get(name))
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
 impl ClusterView {
-    /// Creates the view of this layout. Connections to nodes whose address has not changed are
-    /// kept.
-    pub(crate) fn new(layout: Arc<Layout>, before: Option<&ClusterView>) -> Self {
-        let link = |spec: &NodeSpec| {
-            let known = before.and_then(|view| {
-                let same = view
-                    .layout
-                    .node(spec.id)
-                    .is_some_and(|old| old.quic == spec.quic);
-                view.links.get(&spec.id).filter(|_| same).cloned()
-            });
-            let known = known.inspect(|link| link.use_layout(layout.clone()));
-            known.unwrap_or_else(|| Arc::new(Link::new(spec, layout.clone())))
-        };
+    /// Creates the view for a layout. Reuses the links in `previous` to nodes whose address is
+    /// unchanged.
+    pub(crate) fn new(layout: Arc<Layout>, previous: Option<&ClusterView>) -> Self {
+        let mut links = BTreeMap::new();
+        for spec in layout.nodes() {
+            let link = match previous.and_then(|view| view.reusable_link(spec)) {
+                Some(link) => {
+                    link.use_layout(layout.clone());
+                    link
+                }
+                None => Arc::new(Link::new(spec, layout.clone())),
+            };
+            links.insert(spec.id, link);
+        }
         ClusterView {
-            links: layout.nodes().iter().map(|n| (n.id, link(n))).collect(),
+            links,
             routes: Router::new(Layout::clone(&layout)),
             layout,
         }
     }
+
+    /// Returns this view's link to a node, unless the node's address has changed.
+    fn reusable_link(&self, spec: &NodeSpec) -> Option<Arc<Link>> {
+        if self.layout.node(spec.id)?.quic != spec.quic {
+            return None;
+        }
+        self.links.get(&spec.id).cloned()
+    }
 }
 
 impl Client {
-    /// `first` is a node that the client has reached.
+    /// Creates a client. `first` is the first node that responded to it.
     pub(crate) fn new(
         transport: Transport,
         endpoints: Vec<String>,
@@ -165,10 +180,10 @@ impl Client {
             watches: Mutex::default(),
             lock_watches: Mutex::default(),
         };
-        Client::of(Arc::new(shared))
+        Client::from_shared(Arc::new(shared))
     }
 
-    pub(crate) fn of(shared: Arc<Shared>) -> Client {
+    pub(crate) fn from_shared(shared: Arc<Shared>) -> Client {
         Client {
             shared,
             trace: None,
@@ -239,16 +254,19 @@ impl Client {
     }
 
     pub(crate) fn view(&self) -> Arc<ClusterView> {
-        let view = self.shared.view.lock();
-        view.unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared
+            .view
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
-/// When a request times out. Timeouts are capped at one year, because a longer one may exceed the
-/// range of the clock.
+/// Returns the deadline for a timeout that starts now. The timeout is capped at one year, so that
+/// the addition cannot overflow.
 pub(crate) fn deadline(timeout: Duration) -> Instant {
-    let most = Duration::from_secs(365 * 24 * 3600);
-    Instant::now() + timeout.min(most)
+    let one_year = Duration::from_secs(365 * 24 * 3600);
+    Instant::now() + timeout.min(one_year)
 }
 
 pub(crate) fn remaining(deadline: Instant) -> Duration {

@@ -1,5 +1,4 @@
-//! The client's metrics. They go to the recorder that the program has installed for the `metrics`
-//! crate.
+//! Client metrics, reported to the application's recorder through the `metrics` crate.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +8,7 @@ use metrics::{Counter, Histogram, counter, histogram};
 
 use crate::error::Error;
 
-/// At least the number of request names, with some spare places.
+/// An upper bound on the number of distinct request names, with some headroom.
 const REQUEST_NAMES_MAX: usize = 24;
 
 /// The metrics of one kind of request.
@@ -23,27 +22,27 @@ struct RequestMetrics {
     duration: Histogram,
 }
 
-/// Created once per client, because looking up a metric by its labels costs more than counting.
+/// Cached metric handles, because looking up a metric by its labels costs more than updating it.
 pub(crate) struct ClientMetrics {
-    /// Filled from the front, in the order in which the kinds are first used.
+    /// Initialized lazily, in the order in which request kinds are first used.
     by_request: [OnceLock<RequestMetrics>; REQUEST_NAMES_MAX],
     /// Reads that were also sent to another node.
     pub(crate) hedged: Counter,
-    /// Of these, the reads that the other node responded first.
+    /// Hedged reads in which the second node responded first.
     pub(crate) hedges_won: Counter,
-    /// Retries.
+    /// Retries that were sent.
     pub(crate) retried: Counter,
-    /// Retries that were not made, because the limit was reached.
+    /// Retries that the retry budget denied.
     pub(crate) suppressed: Counter,
     /// Failovers from a region that was down.
     pub(crate) failovers: ReadableCounter,
     /// Failbacks to the client's local region.
     pub(crate) failbacks: ReadableCounter,
-    /// Requests that one region rejected, and that were then sent to another one.
+    /// Requests that were rejected in one region and retried in another.
     pub(crate) cross_region_retries: ReadableCounter,
 }
 
-/// A counter that a gateway also exports itself, because it installs no recorder.
+/// A counter whose value can be read back. Gateways install no recorder and export it themselves.
 pub(crate) struct ReadableCounter {
     recorded: Counter,
     count: AtomicU64,
@@ -110,19 +109,21 @@ impl RequestMetrics {
 }
 
 impl ClientMetrics {
-    /// Starts to measure a request. It is counted when it ends or is dropped.
-    pub(crate) fn begin(&self, request: &'static str) -> RequestTimer<'_> {
-        let by_request = self.by_request.iter();
-        let mut by_request = by_request
-            .map(|request_metrics| request_metrics.get_or_init(|| RequestMetrics::new(request)));
+    /// Starts timing a request. The request is counted when the timer is finished or dropped.
+    pub(crate) fn start_timer(&self, request: &'static str) -> RequestTimer<'_> {
+        let request_metrics = self
+            .by_request
+            .iter()
+            .map(|slot| slot.get_or_init(|| RequestMetrics::new(request)))
+            .find(|request_metrics| request_metrics.request == request);
         RequestTimer {
-            request_metrics: by_request.find(|request_metrics| request_metrics.request == request),
+            request_metrics,
             began: Instant::now(),
         }
     }
 }
 
-/// A request in progress.
+/// Records the latency and outcome of one request.
 pub(crate) struct RequestTimer<'a> {
     request_metrics: Option<&'a RequestMetrics>,
     began: Instant,
@@ -130,7 +131,7 @@ pub(crate) struct RequestTimer<'a> {
 
 impl RequestTimer<'_> {
     pub(crate) fn finish<T>(mut self, result: &Result<T, Error>) {
-        self.count(|request_metrics| match result {
+        self.record(|request_metrics| match result {
             Ok(_) => &request_metrics.done,
             Err(error) if error.is_outcome_unknown() => &request_metrics.unknown,
             Err(Error::Rejected { .. }) => &request_metrics.rejected,
@@ -138,7 +139,7 @@ impl RequestTimer<'_> {
         });
     }
 
-    fn count(&mut self, outcome: impl Fn(&RequestMetrics) -> &Counter) {
+    fn record(&mut self, outcome: impl Fn(&RequestMetrics) -> &Counter) {
         if let Some(request_metrics) = self.request_metrics.take() {
             request_metrics.duration.record(self.began.elapsed());
             outcome(request_metrics).increment(1);
@@ -148,7 +149,7 @@ impl RequestTimer<'_> {
 
 impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
-        self.count(|request_metrics| &request_metrics.dropped);
+        self.record(|request_metrics| &request_metrics.dropped);
     }
 }
 
@@ -159,12 +160,13 @@ mod tests {
     #[test]
     fn each_request_name_has_its_own_metrics() {
         let metrics = ClientMetrics::default();
-        let of = |request: &'static str| {
-            let timer = metrics.begin(request);
+        let address_of = |request: &'static str| {
+            let timer = metrics.start_timer(request);
             std::ptr::from_ref(timer.request_metrics.expect("there is room"))
         };
-        let (get, put) = (of("get"), of("put"));
+        let get = address_of("get");
+        let put = address_of("put");
         assert_ne!(get, put);
-        assert_eq!((of("get"), of("put")), (get, put));
+        assert_eq!((address_of("get"), address_of("put")), (get, put));
     }
 }

@@ -28,9 +28,8 @@ use crate::local;
 /// # Ok(())
 /// # }
 /// ```
-// This rejects unknown keys, because they are usually misspelt. So a later version may write a new
-// key into client.toml only if the user asks for it. Otherwise, older clients could not read the
-// file.
+// Unknown keys are rejected because they are usually typos. To keep client.toml readable by older
+// clients, later versions must write a new key only if the user opts in.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
@@ -53,7 +52,7 @@ pub struct ClientConfig {
     /// `local_conditions`. This requires `region`, unless all endpoints are in one region.
     #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
     pub region_failover: bool,
-    /// The URLs of some nodes, for clients of the HTTP API. The Rust client does not use them.
+    /// Node URLs for clients of the HTTP API. The Rust client ignores them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) urls: Vec<String>,
 }
@@ -125,10 +124,10 @@ impl fmt::Debug for Pem {
 }
 
 impl Pem {
-    pub(crate) fn read(&self, what: &'static str) -> Result<PemText, CredentialsError> {
+    pub(crate) fn read(&self, label: &'static str) -> Result<PemText, CredentialsError> {
         match self {
-            Pem::File(path) => PemText::read(path, what),
-            Pem::Text(text) => Ok(PemText::new(text, what)),
+            Pem::File(path) => PemText::read(path, label),
+            Pem::Text(text) => Ok(PemText::new(text, label)),
         }
     }
 }
@@ -137,7 +136,7 @@ impl Pem {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The environment names no cluster, and this user runs no `quorate dev`.
+    /// `QUORATE_CONFIG` is not set, and the current user has no running `quorate dev` cluster.
     #[error(
         "no cluster configured; set QUORATE_CONFIG to the client.toml from `quorate init`, or \
          start `quorate dev`"
@@ -150,21 +149,21 @@ pub enum ConfigError {
     )]
     #[non_exhaustive]
     Read {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The content of the file is not valid.
+    /// The file is not a valid client configuration.
     #[error("{}: {reason}", .path.display())]
     #[non_exhaustive]
     Invalid {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
         /// The validation error.
         reason: String,
     },
-    /// A URL is given instead of a path.
+    /// A URL was given instead of a path.
     #[error(
         "cannot connect to {0}: HTTP URLs are not supported; pass the path to a client.toml, or \
          use Client::from_env() with `quorate dev`"
@@ -173,7 +172,7 @@ pub enum ConfigError {
     /// No endpoint is configured.
     #[error("no endpoints configured; specify at least one QUIC address, such as 127.0.0.1:7401")]
     NoEndpoints,
-    /// The cluster has no region of this name.
+    /// The configured region does not exist in the cluster.
     #[error(
         "unknown region \"{region}\": expected one of {}; omit it to use the nearest region",
         regions.join(", ")
@@ -182,7 +181,7 @@ pub enum ConfigError {
     UnknownRegion {
         /// The configured name.
         region: String,
-        /// The regions that the cluster has.
+        /// The cluster's regions.
         regions: Vec<String>,
     },
     /// Failover is off, no region is configured, and the endpoints may be in several regions.
@@ -193,7 +192,7 @@ pub enum ConfigError {
     )]
     #[non_exhaustive]
     NoRegion {
-        /// The regions that the cluster has.
+        /// The cluster's regions.
         regions: Vec<String>,
     },
 }
@@ -231,19 +230,19 @@ impl ClientConfig {
     ///
     /// Any [`ConfigError`].
     pub fn from_env() -> Result<Self, ConfigError> {
-        let variable = |name| env::var(name).ok().filter(|text| !text.is_empty());
         let file = match env::var_os("QUORATE_CONFIG").filter(|path| !path.is_empty()) {
             Some(path) => path.into(),
             None => local::client_config().ok_or(ConfigError::NoCluster)?,
         };
-        let endpoints = variable("QUORATE_ENDPOINT").unwrap_or_default();
-        let endpoints = endpoints.split(',').map(str::trim);
-        let endpoints = endpoints.filter(|endpoint| !endpoint.is_empty());
+        let endpoints = non_empty_env_var("QUORATE_ENDPOINT")
+            .unwrap_or_default()
+            .split(',')
+            .map(str::trim)
+            .filter(|endpoint| !endpoint.is_empty())
+            .map(str::to_owned)
+            .collect();
         let config = ClientConfig::load(file)?;
-        Ok(config.with(
-            endpoints.map(str::to_owned).collect(),
-            variable("QUORATE_REGION"),
-        ))
+        Ok(config.with(endpoints, non_empty_env_var("QUORATE_REGION")))
     }
 
     /// Reads a configuration file. Relative paths in it are relative to its directory.
@@ -267,7 +266,7 @@ impl ClientConfig {
                  client.toml from `quorate init`"
                     .into()
             } else if text.contains("PRIVATE KEY") {
-                // The full error quotes a line, which may have the key.
+                // The full error quotes the offending line, which may contain the private key.
                 error.message().to_owned()
             } else {
                 error.to_string()
@@ -317,7 +316,11 @@ macro_rules! impl_try_from_path {
 impl_try_from_path!(&Path, &PathBuf, PathBuf => ClientConfig::load);
 impl_try_from_path!(&String, String => <ClientConfig as TryFrom<&str>>::try_from);
 
-/// Whether this is the configuration of a node.
+fn non_empty_env_var(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns whether `text` is a node's configuration file rather than a client's.
 fn is_node_config(text: &str) -> bool {
     let table = text.parse::<toml::Table>();
     table.is_ok_and(|table| table.contains_key("quic_listen") || table.contains_key("data_dir"))
@@ -389,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn other_endpoints_replace_the_region_too() {
+    fn overriding_endpoints_clears_the_region() {
         let mut config = ClientConfig::new(["h:1"], "ca.pem", "c.pem", "k.pem");
         config.region = Some("eu".to_owned());
         let us = Some("us".to_owned());

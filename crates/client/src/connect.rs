@@ -12,15 +12,15 @@ use crate::link::Transport;
 use crate::liveness::IDLE_TIMEOUT;
 use crate::regions::{DefaultLocalRegion, RegionPolicy};
 
-/// The timeout of [`Client::connect`].
+/// The default connection timeout, used by [`Client::connect`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The largest response that the client accepts, in bytes. The client trusts the cluster's own
 /// limits. Memory is allocated as bytes arrive, regardless of the announced length.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// The maximum size of the requests that wait for one node, in bytes: 32 puts of the largest value.
-/// At this limit, a bulk load waits for its responses instead of being rejected.
+/// The size limit of each node's send queue, in bytes: 32 puts of the largest value. At this limit,
+/// a bulk load waits for its responses instead of being rejected.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 impl Client {
@@ -74,12 +74,12 @@ impl Client {
         Ok(client)
     }
 
-    /// Like [`Client::connect`], for a command. Without a configured region, the local region is
+    /// Like [`Client::connect`], for CLI commands. Without a configured region, the local region is
     /// that of the first listed endpoint.
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`].
+    /// Those of [`Client::connect`].
     #[doc(hidden)]
     pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
         Client::open(config, CONNECT_TIMEOUT, DefaultLocalRegion::FirstEndpoint).await
@@ -94,37 +94,36 @@ impl Client {
         if config.endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }
-        let transport = transport(&config)?;
-        let (node, open, described) = find_node(&transport, &config.endpoints, deadline).await?;
+        let transport = open_transport(&config)?;
+        let (node, connection, description) =
+            find_node(&transport, &config.endpoints, deadline).await?;
         let policy = RegionPolicy {
-            region: default_region.resolve(&config, &described.layout, node)?,
+            region: default_region.resolve(&config, &description.layout, node)?,
             allows_failover: config.region_failover,
         };
-        let view = ClusterView::new(described.layout, None);
-        let round_trip = open.round_trip();
+        let view = ClusterView::new(description.layout, None);
+        let round_trip = connection.round_trip();
         if let Some(link) = view.links.get(&node) {
-            link.opened(open);
+            link.store_connection(connection);
         }
         let client = Client::new(transport, config.endpoints, view, policy, node);
-        client.shared.regions().measured(node, round_trip);
+        client.shared.regions().record_round_trip(node, round_trip);
         Ok(client)
     }
 }
 
-/// Opens a socket that dials with the credentials in `config`, and reloads them if they change.
-pub(crate) fn transport(config: &ClientConfig) -> Result<Transport, Error> {
-    let credentials = config.credentials();
-    let credentials = credentials.map_err(|error| Error::Credentials {
+/// Opens a QUIC endpoint that dials with the credentials in `config` and reloads them on change.
+pub(crate) fn open_transport(config: &ClientConfig) -> Result<Transport, Error> {
+    let credentials = config.credentials().map_err(|error| Error::Credentials {
         reason: error.to_string(),
     })?;
-    let tuning = TransportSettings {
+    let settings = TransportSettings {
         max_frame: FRAME_BYTES_MAX,
         max_queued: QUEUED_BYTES_MAX,
         idle_timeout: Some(IDLE_TIMEOUT),
         ..TransportSettings::default()
     };
-    let endpoint = Endpoint::dialler(&credentials, tuning);
-    let endpoint = endpoint.map_err(|error| Error::Socket {
+    let endpoint = Endpoint::dialler(&credentials, settings).map_err(|error| Error::Socket {
         reason: error.to_string(),
     })?;
     let config = config.clone();

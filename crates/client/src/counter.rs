@@ -10,7 +10,7 @@ use crate::fencing::impl_write_request;
 use crate::options::{condition_options, idempotency_options, ttl_options, write_options};
 use crate::reads::GetRequest;
 use crate::requests::RequestBuilder;
-use crate::value_path::{ValuePath, type_mismatch, within};
+use crate::value_path::{ValuePath, type_mismatch, wrap_in_fields};
 
 /// A handle to a counter CRDT, in which all concurrent increments count.
 ///
@@ -135,14 +135,16 @@ impl IncrementRequest {
         self.builder.mark_set("bound (min or max)");
         // An invalid field has already invalidated the request.
         let fields = self.counter.0.fields().unwrap_or_default();
-        let operation = within(fields, Operation::BoundedIncrement { by: self.by, bound });
+        let operation = wrap_in_fields(fields, Operation::BoundedIncrement { by: self.by, bound });
         self.builder.change().operations = vec![operation.encode()];
         self
     }
 
     async fn run(self) -> ExplainOutput<i64> {
-        let (builder, counter) = (self.builder, self.counter);
-        let (options, deadline) = (builder.request.options, deadline(builder.timeout));
+        let builder = self.builder;
+        let counter = self.counter;
+        let options = builder.request.options;
+        let deadline = deadline(builder.timeout);
         let output = CrdtUpdateRequest { builder }.return_body().run().await;
         if matches!(output.result, Ok(None)) {
             // Another client has deleted the counter.

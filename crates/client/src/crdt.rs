@@ -39,19 +39,20 @@ impl CrdtUpdateRequest {
     ttl_options!();
     idempotency_options!();
 
-    pub(crate) fn invalid(mut self, reason: String) -> Self {
+    pub(crate) fn with_error(mut self, reason: String) -> Self {
         self.builder.invalidate(reason);
         self
     }
 
     pub(crate) async fn run(self) -> ExplainOutput<Option<CrdtValue>> {
         let write = &self.builder.request;
-        let (key, options) = (write.keys[0].key.clone(), write.options);
+        let key = write.keys[0].key.clone();
+        let options = write.options;
         let bucket = self.builder.client.bucket(&write.keys[0].bucket);
         let deadline = deadline(self.builder.timeout);
         let output = self.builder.send_write().await;
         if options.return_body && matches!(output.result, Ok(KeyResponse::Written { .. })) {
-            // The coordinator could not return its copy, for example because it is recovering.
+            // The coordinator could not return the new value, for example because it is recovering.
             let read = bucket.get_crdt(key).options(read_back_options(options));
             let value = read.timeout(remaining(deadline)).await;
             return output.and_then(|_| value.map_err(read_back_error));
@@ -68,7 +69,7 @@ impl CrdtUpdateRequest {
 
 impl_write_request!(CrdtUpdateRequest => Option<CrdtValue>);
 
-/// The options for reading the new value after a write with these options.
+/// Derives the options for reading back the new value from the options of the write.
 pub(crate) fn read_back_options(write: Options) -> Options {
     Options {
         r: write.r.or(write.w),

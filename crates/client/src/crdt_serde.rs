@@ -50,7 +50,7 @@ impl<'de> Deserializer<'de> for MapDeserializer<'_> {
         visitor.visit_map(self.access(Some(fields)))
     }
 
-    /// A map exists only while it has a field.
+    /// An empty map deserializes as `None`, because a map exists only while it has a field.
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         if self.0.is_empty() {
             visitor.visit_none()

@@ -1,4 +1,4 @@
-//! Bootstrap of a client: dials addresses until a node responds with the layout.
+//! Client bootstrap: dials seed addresses until a node responds with the layout.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,22 +56,22 @@ pub(crate) async fn find_node(
     addresses: &[String],
     deadline: Instant,
 ) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Error> {
-    let mut waiting = addresses.iter();
+    let mut undialled = addresses.iter();
     let mut dials = JoinSet::new();
     let mut tried = Vec::new();
     loop {
-        if let Some(address) = waiting.next() {
+        if let Some(address) = undialled.next() {
             dials.spawn(dial_endpoint(transport.clone(), address.clone()));
         }
-        let next_dial = match waiting.len() {
+        let next_dial = match undialled.len() {
             0 => deadline,
             _ => deadline.min(Instant::now() + CONNECTION_ATTEMPT_DELAY),
         };
         match timeout_at(next_dial, dials.join_next()).await {
             Ok(Some(Ok(Ok(found)))) => return Ok(found),
-            Ok(Some(Ok(Err(why)))) => tried.push(why),
+            Ok(Some(Ok(Err(error)))) => tried.push(error),
             Ok(Some(Err(panic))) => std::panic::resume_unwind(panic.into_panic()),
-            Ok(None) if waiting.len() == 0 => return Err(Error::unreachable(tried)),
+            Ok(None) if undialled.len() == 0 => return Err(Error::unreachable(tried)),
             Ok(None) => {}
             Err(_) if Instant::now() >= deadline => {
                 tried.push(DispatchError::retryable("remaining endpoints timed out"));
@@ -82,7 +82,7 @@ pub(crate) async fn find_node(
     }
 }
 
-/// Dials one endpoint and asks it for the layout.
+/// Dials one endpoint and fetches the layout from it.
 pub(crate) async fn dial_endpoint(
     transport: Transport,
     name: String,
@@ -91,21 +91,23 @@ pub(crate) async fn dial_endpoint(
         Transport::Quic(endpoint) => endpoint,
         Transport::InProcess(cluster) => {
             let layout = cluster.layout();
-            let node = layout.nodes().iter().find(|node| node.quic == name);
-            let node =
-                node.ok_or_else(|| DispatchError::permanent(format!("no node found at {name}")))?;
-            let node = node.id;
-            let open = NodeConnection::in_process(cluster.clone(), node);
-            let described = describe(&name, &open).await?;
-            return Ok((node, open, described));
+            let node = layout
+                .nodes()
+                .iter()
+                .find(|node| node.quic == name)
+                .ok_or_else(|| DispatchError::permanent(format!("no node found at {name}")))?
+                .id;
+            let connection = NodeConnection::in_process(cluster.clone(), node);
+            let description = describe(&name, &connection).await?;
+            return Ok((node, connection, description));
         }
     };
-    let mut last = DispatchError::permanent(format!("no addresses found for {name}"));
+    let mut last_error = DispatchError::permanent(format!("no addresses found for {name}"));
     for address in resolve(&name).await? {
         let connection = match endpoint.dial(address, ExpectedPeer::AnyNode).await {
             Ok(connection) => connection,
             Err(error) => {
-                last = error.into();
+                last_error = error.into();
                 continue;
             }
         };
@@ -114,24 +116,27 @@ pub(crate) async fn dial_endpoint(
                 "peer {address} is not a cluster node"
             )));
         };
-        let open = NodeConnection::new(connection, endpoint);
-        let described = describe(&address.to_string(), &open).await?;
-        return Ok((NodeId(id), open, described));
+        let connection = NodeConnection::new(connection, endpoint);
+        let description = describe(&address.to_string(), &connection).await?;
+        return Ok((NodeId(id), connection, description));
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescription, DispatchError> {
-    let mut sent = open.send(Header::default(), Request::Describe)?;
-    let described = match sent.response().await.map_err(DispatchError::retryable)? {
+async fn describe(
+    address: &str,
+    connection: &NodeConnection,
+) -> Result<NodeDescription, DispatchError> {
+    let mut pending = connection.send(Header::default(), Request::Describe)?;
+    let description = match pending.response().await.map_err(DispatchError::retryable)? {
         Response::Described(description) => description,
         Response::Rejected(rejection) => {
-            return Err(DispatchError::retryable(rejection.to_string()).at(address));
+            return Err(DispatchError::retryable(rejection.to_string()).with_node(address));
         }
         _ => {
-            let what = format!("unexpected response from {address}: expected a layout");
-            return Err(DispatchError::permanent(what));
+            let reason = format!("unexpected response from {address}: expected a layout");
+            return Err(DispatchError::permanent(reason));
         }
     };
-    NodeDescription::parse(described).map_err(|error| DispatchError::permanent(error.to_string()))
+    NodeDescription::parse(description).map_err(|error| DispatchError::permanent(error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! Why a request was not sent to a node, and whether the reason is temporary.
+//! Errors that prevent a request from being sent to a node.
 
 use std::fmt;
 
@@ -7,16 +7,16 @@ use quorate_transport::{DialError, DiscoveryError, ResolveError, SendError};
 /// Why a request was not sent to a node.
 #[derive(Clone, Debug)]
 pub(crate) struct DispatchError {
-    /// The reason, as text for users.
+    /// The user-facing error message.
     pub(crate) reason: String,
-    /// Whether another attempt may succeed without anybody changing anything.
+    /// Whether a retry may succeed without operator intervention.
     pub(crate) is_retryable: bool,
     /// The node's message, if it rejected the client certificate as revoked.
     pub(crate) revocation: Option<String>,
 }
 
 impl DispatchError {
-    /// The node cannot be reached now, and may come back.
+    /// Creates a transient error: the node is unreachable, but may recover.
     pub(crate) fn retryable(reason: impl Into<String>) -> Self {
         DispatchError {
             reason: reason.into(),
@@ -25,7 +25,7 @@ impl DispatchError {
         }
     }
 
-    /// Somebody has to correct something first.
+    /// Creates an error that persists until an operator fixes its cause.
     pub(crate) fn permanent(reason: impl Into<String>) -> Self {
         DispatchError {
             reason: reason.into(),
@@ -34,10 +34,10 @@ impl DispatchError {
         }
     }
 
-    /// Puts `who` before the reason.
-    pub(crate) fn at(self, who: &str) -> Self {
+    /// Prefixes the reason with a node's name or address.
+    pub(crate) fn with_node(self, node: &str) -> Self {
         DispatchError {
-            reason: format!("{who}: {}", self.reason),
+            reason: format!("{node}: {}", self.reason),
             ..self
         }
     }
@@ -55,7 +55,7 @@ impl From<DialError> for DispatchError {
             DialError::Unreachable { .. }
             | DialError::Busy { .. }
             | DialError::Handshake { .. }
-            // DNS may still have the address that the node had before its restart.
+            // DNS may still return the node's address from before a restart.
             | DialError::WrongIdentity { .. } => true,
             DialError::PeerCertificate { .. }
             | DialError::OurCertificate { .. }
@@ -77,8 +77,7 @@ impl From<DialError> for DispatchError {
 impl From<ResolveError> for DispatchError {
     fn from(error: ResolveError) -> Self {
         DispatchError {
-            // The system's resolver does not say whether it failed or whether the name does not
-            // exist.
+            // The system resolver does not distinguish a lookup failure from a nonexistent name.
             is_retryable: matches!(error, ResolveError::Unknown { .. }),
             reason: error.to_string(),
             revocation: None,

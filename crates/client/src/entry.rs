@@ -266,7 +266,7 @@ impl TryFrom<Entry> for CrdtValue {
     }
 }
 
-/// The reasons for a read that does not match the bucket kind.
+/// The error messages for a read that does not match the bucket kind.
 pub(crate) const FOUND_CRDT: &str =
     "type mismatch: value is a counter, set or map; use `get_crdt` or a typed handle";
 pub(crate) const FOUND_OBJECT: &str =
@@ -286,17 +286,17 @@ mod tests {
     #[test]
     fn identical_siblings_count_as_one_value() {
         let sum = |siblings: Vec<u32>| siblings.iter().sum();
-        let identical = Object::of("k", &["1", "1"]);
+        let identical = Object::with_values("k", &["1", "1"]);
         assert_eq!(identical.text().unwrap(), "1");
         assert_eq!(identical.resolve(sum).unwrap(), 1);
-        let conflicting = Object::of("k", &["1", "2"]);
+        let conflicting = Object::with_values("k", &["1", "2"]);
         assert!(matches!(conflicting.json::<u32>(), Err(Error::Siblings(_))));
         assert_eq!(conflicting.resolve(sum).unwrap(), 3);
     }
 
     #[test]
     fn the_decode_error_of_a_sibling_names_its_key() {
-        let result = Object::of("k", &["a"]).siblings[0].json::<u32>();
+        let result = Object::with_values("k", &["a"]).siblings[0].json::<u32>();
         assert!(matches!(result, Err(Error::Decode { key, .. }) if key == "k"));
     }
 }

@@ -90,7 +90,7 @@ pub enum Error {
     Rejected {
         /// The node name.
         node: String,
-        /// Its reason, with details.
+        /// The reason for the rejection, with details.
         #[doc(hidden)]
         rejection: quorate_protocol::Rejection,
     },
@@ -100,7 +100,7 @@ pub enum Error {
     QuorumTimeout {
         /// The coordinator's name.
         node: String,
-        /// How many replicas responded, and whether the write may have happened.
+        /// How many replicas responded, and whether the write may have been applied.
         #[doc(hidden)]
         timeout: QuorumTimeout,
     },
@@ -108,7 +108,7 @@ pub enum Error {
     #[error("connection to {node} lost ({reason}); {}", outcome_text(*write))]
     #[non_exhaustive]
     ConnectionLost {
-        /// The node, by name.
+        /// The node name.
         node: String,
         /// Why the connection ended.
         reason: String,
@@ -116,7 +116,7 @@ pub enum Error {
         write: bool,
     },
     /// The request timed out.
-    #[error("request timed out after {}; {}", shown(*after), outcome_text(*write))]
+    #[error("request timed out after {}; {}", format_duration(*after), outcome_text(*write))]
     #[non_exhaustive]
     TimedOut {
         /// How long the client waited.
@@ -131,8 +131,8 @@ pub enum Error {
         /// The validation error.
         reason: String,
     },
-    /// A key has several values, and the program expects one. The error holds all of them, and the
-    /// context to replace them.
+    /// The key has several siblings where a single value was expected. The error holds all of them,
+    /// and the context needed to replace them.
     #[error(
         "unresolved siblings: key '{}' has {} concurrent values; merge them with `resolve` or \
          `update_json`",
@@ -140,13 +140,13 @@ pub enum Error {
         .0.siblings.len()
     )]
     Siblings(Object),
-    /// A value does not have the type that the program expects; nothing was changed.
+    /// A stored value could not be decoded as the requested type. Nothing was changed.
     #[error("cannot decode the value of '{key}': {reason}")]
     #[non_exhaustive]
     Decode {
         /// The key.
         key: String,
-        /// Why it cannot be read.
+        /// The decoding error.
         reason: String,
     },
     /// Every attempt conflicted with a concurrent write. The update was not applied.
@@ -165,18 +165,18 @@ pub enum Error {
         /// The holder's name, by default its host name and process id.
         holder: String,
     },
-    /// The key of a lock was taken over, deleted or overwritten, or its bucket was dropped.
+    /// The lock was taken over, its key was deleted or overwritten, or its bucket was dropped.
     #[error("lock '{key}' was lost: taken over or deleted")]
     #[non_exhaustive]
     LockLost {
         /// The lock key.
         key: String,
     },
-    /// A node sent a response that does not fit the request.
+    /// A node sent a response that does not match the request.
     #[error("unexpected response: {node} responded {what}; check client and server versions")]
     #[non_exhaustive]
     UnexpectedResponse {
-        /// The node, by name.
+        /// The node name.
         node: String,
         /// A description of the response.
         what: String,
@@ -199,13 +199,13 @@ impl fmt::Debug for Error {
 }
 
 impl Error {
-    /// Builds the error for a request that was sent to no node, for these reasons.
+    /// Builds the error for a request that could not be sent, from the failure at each node.
     pub(crate) fn unreachable(tried: Vec<DispatchError>) -> Error {
         Error::Unreachable {
-            // With no node to try, a newer layout may contain one.
-            is_retryable: tried.is_empty() || tried.iter().any(|why| why.is_retryable),
-            revocation: tried.iter().find_map(|why| why.revocation.clone()),
-            tried: tried.into_iter().map(|why| why.reason).collect(),
+            // If there was no node to try, a newer layout may provide one.
+            is_retryable: tried.is_empty() || tried.iter().any(|error| error.is_retryable),
+            revocation: tried.iter().find_map(|error| error.revocation.clone()),
+            tried: tried.into_iter().map(|error| error.reason).collect(),
         }
     }
 
@@ -257,7 +257,9 @@ impl Error {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Error::Rejected { rejection, .. } => RejectionKind::of(rejection).is_retryable(),
+            Error::Rejected { rejection, .. } => {
+                RejectionKind::from_rejection(rejection).is_retryable()
+            }
             Error::Unreachable { is_retryable, .. } => *is_retryable,
             Error::QuorumTimeout { .. }
             | Error::ConnectionLost { .. }
@@ -275,8 +277,8 @@ impl Error {
         }
     }
 
-    /// The message for interfaces other than the Rust API. For errors reported by a node, it ends
-    /// with `hint`, or else with the protocol's default hint.
+    /// Returns the message for interfaces other than the Rust API. If a node reported the error,
+    /// the message ends with `hint`, or else with the protocol's default hint.
     #[doc(hidden)]
     #[must_use]
     pub fn message(&self, hint: Option<&str>) -> String {
@@ -296,7 +298,7 @@ impl Error {
     #[must_use]
     pub fn rejection(&self) -> Option<RejectionKind> {
         match self {
-            Error::Rejected { rejection, .. } => Some(RejectionKind::of(rejection)),
+            Error::Rejected { rejection, .. } => Some(RejectionKind::from_rejection(rejection)),
             _ => None,
         }
     }
@@ -311,7 +313,7 @@ fn unreachable_text(tried: &[String], revocation: Option<&str>) -> String {
     }
 }
 
-/// The condition and facts of a rejection. Names the node if another one might respond differently.
+/// Formats a rejection without its hint. Names the node if another one might respond differently.
 fn rejection_text(node: &str, rejection: &quorate_protocol::Rejection) -> String {
     if rejection.may_succeed_elsewhere() {
         format!("{rejection} (reported by {node})")
@@ -320,11 +322,11 @@ fn rejection_text(node: &str, rejection: &quorate_protocol::Rejection) -> String
     }
 }
 
-fn shown(after: Duration) -> String {
-    if after.subsec_millis() == 0 {
-        format!("{}s", after.as_secs())
+fn format_duration(duration: Duration) -> String {
+    if duration.subsec_millis() == 0 {
+        format!("{}s", duration.as_secs())
     } else {
-        format!("{}ms", after.as_millis())
+        format!("{}ms", duration.as_millis())
     }
 }
 
@@ -340,13 +342,13 @@ mod tests {
 
     use super::*;
 
-    fn unavailable(is_node_expected: bool) -> Error {
-        let unsent = if is_node_expected {
+    fn unavailable(is_transient: bool) -> Error {
+        let error = if is_transient {
             DispatchError::retryable("silent")
         } else {
             DispatchError::permanent("another CA")
         };
-        Error::unreachable(vec![DispatchError::permanent("a wrong address"), unsent])
+        Error::unreachable(vec![DispatchError::permanent("a wrong address"), error])
     }
 
     fn quorum_timeout(may_have_written: bool) -> Error {
@@ -364,13 +366,14 @@ mod tests {
     }
 
     fn rejections() -> Vec<Rejection> {
-        let why = || "why".to_owned();
-        let (size, limit) = (2, 1);
+        let text = || "why".to_owned();
+        let size = 2;
+        let limit = 1;
         vec![
-            Rejection::Malformed(why()),
-            Rejection::BadContext(why()),
+            Rejection::Malformed(text()),
+            Rejection::BadContext(text()),
             Rejection::TooLarge { size, limit },
-            Rejection::InvalidArgument(why()),
+            Rejection::InvalidArgument(text()),
             Rejection::TooManySiblings { count: 2, limit: 1 },
             Rejection::SiblingsTooLarge { size, limit },
             Rejection::Unavailable {
@@ -380,14 +383,14 @@ mod tests {
             },
             Rejection::Overloaded,
             Rejection::Draining,
-            Rejection::DiskFailed(why()),
+            Rejection::DiskFailed(text()),
             Rejection::LayoutMismatch { version: 2 },
-            Rejection::Corrupt(why()),
-            Rejection::Recovering(why()),
-            Rejection::PermissionDenied(why()),
-            Rejection::ConditionFailed(why()),
-            Rejection::Conflict(why()),
-            Rejection::NotFound(MissingResource::Other(why())),
+            Rejection::Corrupt(text()),
+            Rejection::Recovering(text()),
+            Rejection::PermissionDenied(text()),
+            Rejection::ConditionFailed(text()),
+            Rejection::Conflict(text()),
+            Rejection::NotFound(MissingResource::Other(text())),
             Rejection::BucketChanged(Box::new(BucketEntry {
                 generation: 1,
                 version: 1,
@@ -397,15 +400,15 @@ mod tests {
             Rejection::DiskFull { free: 1, needed: 2 },
             Rejection::HintsFull { held: 2, limit: 1 },
             Rejection::SessionNotSatisfied,
-            Rejection::ReadFailed(why()),
-            Rejection::ClockSkew(why()),
-            Rejection::NoReplicas(why()),
-            Rejection::blocked(ChangeBlocker::StaleLayout, why()),
+            Rejection::ReadFailed(text()),
+            Rejection::ClockSkew(text()),
+            Rejection::NoReplicas(text()),
+            Rejection::blocked(ChangeBlocker::StaleLayout, text()),
             Rejection::NodeRemoved,
         ]
     }
 
-    /// Every error. Errors with several outcomes occur with each of them.
+    /// Returns a sample of every error variant, once for each outcome that it can have.
     fn errors() -> Vec<Error> {
         let text = || "why".to_owned();
         let mut errors = vec![
@@ -413,7 +416,7 @@ mod tests {
             Error::Credentials { reason: text() },
             Error::Socket { reason: text() },
             Error::InvalidRequest { reason: text() },
-            Error::Siblings(Object::of("k", &["a", "b"])),
+            Error::Siblings(Object::with_values("k", &["a", "b"])),
             Error::Decode {
                 key: text(),
                 reason: text(),
@@ -425,33 +428,32 @@ mod tests {
             },
             Error::LockLost { key: text() },
         ];
-        for is in [false, true] {
-            errors.push(unavailable(is));
-            errors.push(quorum_timeout(is));
+        for flag in [false, true] {
+            errors.push(unavailable(flag));
+            errors.push(quorum_timeout(flag));
             errors.push(Error::ConnectionLost {
                 node: text(),
                 reason: text(),
-                write: is,
+                write: flag,
             });
             errors.push(Error::TimedOut {
                 after: Duration::from_secs(5),
-                write: is,
+                write: flag,
             });
             errors.push(Error::UnexpectedResponse {
                 node: text(),
                 what: text(),
-                write: is,
+                write: flag,
             });
         }
-        let rejected = |rejection| Error::Rejected {
+        errors.extend(rejections().into_iter().map(|rejection| Error::Rejected {
             node: text(),
             rejection,
-        };
-        errors.extend(rejections().into_iter().map(rejected));
+        }));
         errors
     }
 
-    /// The name of the error in the table. For a rejection, that is the reason.
+    /// Returns the error's name in the documentation table. A rejection is listed by its kind.
     fn name(error: &Error) -> String {
         let name = match error {
             Error::Config(_) => "Config",
@@ -473,9 +475,9 @@ mod tests {
         name.to_owned()
     }
 
-    /// The table in the documentation: for each error, the cells "retryable" and "outcome
-    /// unknown".
-    fn table() -> BTreeMap<String, [&'static str; 2]> {
+    /// Parses the table in the docs of [`Error`] into the cells "retryable" and "outcome unknown"
+    /// of each error.
+    fn documented_table() -> BTreeMap<String, [&'static str; 2]> {
         let mut table = BTreeMap::new();
         let rows = include_str!("error.rs").lines();
         for row in rows.filter_map(|line| line.strip_prefix("/// | `")) {
@@ -497,7 +499,7 @@ mod tests {
                 reason: "certificate revoked".to_owned(),
             })
         };
-        let error = Error::unreachable(vec![revoked(1).at("node-1"), revoked(2)]);
+        let error = Error::unreachable(vec![revoked(1).with_node("node-1"), revoked(2)]);
         assert_eq!(error.to_string(), "certificate revoked");
         assert!(!error.is_retryable());
     }
@@ -517,25 +519,25 @@ mod tests {
     }
 
     #[test]
-    fn the_table_in_the_documentation_is_true_for_every_error() {
+    fn the_documented_table_matches_every_error() {
         let mut outcomes: BTreeMap<String, [BTreeSet<bool>; 2]> = BTreeMap::new();
         for error in errors() {
-            let [retryable, happened] = outcomes.entry(name(&error)).or_default();
+            let [retryable, unknown] = outcomes.entry(name(&error)).or_default();
             retryable.insert(error.is_retryable());
-            happened.insert(error.is_outcome_unknown());
-            let is_promising = error.to_string().contains("; retry");
-            assert!(error.is_retryable() || !is_promising, "{error}");
+            unknown.insert(error.is_outcome_unknown());
+            let suggests_retry = error.to_string().contains("; retry");
+            assert!(error.is_retryable() || !suggests_retry, "{error}");
         }
-        let shown = |outcomes: &BTreeSet<bool>, cell: &str| match cell {
-            "yes" => outcomes.iter().eq([&true]),
-            "no" => outcomes.iter().eq([&false]),
-            cell => cell.starts_with("if ") && outcomes.len() == 2,
-        };
-        let table = table();
+        let table = documented_table();
         assert!(table.keys().eq(outcomes.keys()), "{table:?} {outcomes:?}");
         for (name, outcomes) in &outcomes {
             for (outcomes, cell) in outcomes.iter().zip(table[name]) {
-                assert!(shown(outcomes, cell), "{name}: {cell}");
+                let is_consistent = match cell {
+                    "yes" => outcomes.iter().eq([&true]),
+                    "no" => outcomes.iter().eq([&false]),
+                    cell => cell.starts_with("if ") && outcomes.len() == 2,
+                };
+                assert!(is_consistent, "{name}: {cell}");
             }
         }
     }

@@ -1,11 +1,12 @@
-//! The driver: sends requests to the nodes that the routing chooses, and follows layout changes.
+//! The request driver: sends requests to the nodes that `routing` selects, and refreshes the layout
+//! when it is stale.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::{Header, Rejection, Request, Response, Trace};
-use quorate_ring::{Layout, NodeId};
+use quorate_ring::Layout;
 use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument, field};
 
@@ -20,27 +21,25 @@ use crate::link::Link;
 use crate::routing::{LinkStatus, RequestProgress};
 use crate::session::Session;
 
-/// The timeout for finding a newer layout. It does not depend on the timeout of the request that
-/// needs the layout.
+/// The timeout for a layout refresh, independent of the request that triggered it.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after a search that found no newer layout.
+/// The minimum interval after a refresh that found no newer layout.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often one request is restarted because the cluster's layout changed.
+/// The maximum number of times that a request is restarted after a layout refresh.
 const REFRESHES_MAX: u32 = 3;
 
-/// The minimum pause before the client asks again, because the nodes lack writes that the session
-/// has seen. The actual pause is random, up to twice as long. The minimum doubles each time, up to
-/// eight times this value.
+/// The initial backoff before retrying when the nodes have not caught up with the session. It
+/// doubles with each retry, up to eight times this value, and jitter adds up to 100%.
 const SESSION_PAUSE: Duration = Duration::from_millis(10);
 
 impl Client {
-    /// Sends any request. `None` is the client's timeout. Returns at most half a second after
-    /// the timeout. This drops the explanation and the fencing token of the request.
+    /// Sends a raw protocol request, and discards its explanation and fencing token. A `timeout` of
+    /// `None` selects the client's default. Returns at most half a second after the timeout.
     ///
     /// # Errors
     ///
-    /// Rejections and missed quorums are errors here; see [`Error`].
+    /// Rejections and quorum failures are returned as errors; see [`Error`].
     #[doc(hidden)]
     pub async fn call(
         &self,
@@ -51,8 +50,8 @@ impl Client {
         self.call_explained(request, timeout).await.result
     }
 
-    /// Sends a request, and also returns the explanation that it asks for, even of a failure.
-    /// The fencing token is separated from the response.
+    /// Sends a request. Returns the response, its fencing token and, if requested, the explanation,
+    /// which failed requests also have.
     pub(crate) async fn call_explained(
         &self,
         request: Request,
@@ -71,7 +70,7 @@ impl Client {
         if let Some(trace) = trace {
             span.record("trace_id", format!("{:032x}", trace.trace_id));
         }
-        let timer = self.begin(&request);
+        let timer = self.record_request_start(&request);
         let execution = async {
             match &self.session {
                 Some(session) => {
@@ -83,9 +82,13 @@ impl Client {
         };
         let mut explained = execution.instrument(span).await;
         timer.finish(&explained.result);
-        (explained.result, explained.token) = match explained.result.map(Response::split_token) {
-            Ok((response, token)) => (Ok(response), token),
-            Err(error) => (Err(error), None),
+        explained.token = None;
+        explained.result = match explained.result.map(Response::split_token) {
+            Ok((response, token)) => {
+                explained.token = token;
+                Ok(response)
+            }
+            Err(error) => Err(error),
         };
         explained
     }
@@ -101,21 +104,22 @@ impl Client {
         let Some((bucket, key)) = request.target() else {
             return self.execute(request, timeout, self.header(trace)).await;
         };
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         let deadline = deadline(timeout);
         let mut pause = SESSION_PAUSE;
         loop {
-            let sent = session.of(&bucket, &key);
-            let left = deadline.saturating_duration_since(Instant::now());
+            let sent = session.tokens(&bucket, &key);
+            let time_left = deadline.saturating_duration_since(Instant::now());
             let header = Header {
                 session: Some(sent.clone()),
                 ..self.header(trace)
             };
-            let mut explained = self.execute(request.clone(), left, header).await;
+            let mut explained = self.execute(request.clone(), time_left, header).await;
             explained.result = match explained.result {
                 Ok(Response::InSession(response)) => match response.open() {
-                    Ok((response, seen)) => {
-                        session.store(&bucket, &key, &sent, seen);
+                    Ok((response, token)) => {
+                        session.store(&bucket, &key, &sent, token);
                         Ok(response)
                     }
                     Err(what) => Err(Error::UnexpectedResponse {
@@ -124,7 +128,7 @@ impl Client {
                         write: request.is_write(),
                     }),
                 },
-                // Nothing was done. Other nodes will soon have the missing writes.
+                // The request had no effect, and the nodes will soon receive the missing writes.
                 Err(Error::Rejected {
                     rejection: Rejection::SessionNotSatisfied,
                     ..
@@ -139,16 +143,17 @@ impl Client {
         }
     }
 
-    /// Counts a request for the metrics and for the limits on hedges and retries.
-    pub(crate) fn begin(&self, request: &Request) -> RequestTimer<'_> {
-        if RpcKind::of(request) == Some(RpcKind::Read) {
+    /// Credits the hedge and retry budgets for a new request, and starts its latency timer.
+    pub(crate) fn record_request_start(&self, request: &Request) -> RequestTimer<'_> {
+        if RpcKind::for_request(request) == Some(RpcKind::Read) {
             self.shared.hedges.deposit();
         }
         self.shared.retries.deposit();
-        self.shared.metrics.begin(request.name())
+        self.shared.metrics.start_timer(request.name())
     }
 
-    /// The header for a request of this client itself.
+    /// Builds the header for a request that originates from this client, as opposed to a forwarded
+    /// one.
     fn header(&self, trace: Option<Trace>) -> Header {
         Header {
             trace,
@@ -157,7 +162,8 @@ impl Client {
         }
     }
 
-    /// Sends a request. Each attempt sets the layout version and the timeout of the header.
+    /// Routes and sends a request, and restarts it after a region failover or layout refresh. Each
+    /// attempt overwrites the layout version and timeout in `header`.
     pub(crate) async fn execute(
         &self,
         request: Request,
@@ -171,29 +177,33 @@ impl Client {
             let view = self.view();
             self.probe_rtts(&view);
             let region = self.region_for(&request, &failover);
-            let contact = self.shared.regions().contact(&region);
+            let contact = self.shared.regions().contact_node(&region);
             let grouping = self.shared.grouping(&request);
-            let status = |node: NodeId| view.links[&node].status();
             let routes = &view.routes;
-            let candidates = routes.candidates(&request, &grouping, &region, contact, status);
+            let candidates = routes.candidates(&request, &grouping, &region, contact, |node| {
+                view.links[&node].status()
+            });
             if request.target().is_some()
-                && let Some(preferred) = routes.preferred(&request, &grouping, &region)
+                && let Some(preferred) = routes.preferred_node(&request, &grouping, &region)
                 && candidates.front() != Some(&preferred)
             {
                 self.preconnect(&view.links[&preferred]);
             }
             let mut progress = RequestProgress::new(&request, region, candidates);
-            let sending = self.send_with_retries(
-                &view,
-                request.clone(),
-                &header,
-                timeout,
-                deadline,
-                &mut progress,
-            );
-            let result = sending.await;
-            let settling = self.settle(&request, result, &progress, &mut failover, deadline);
-            let Some(result) = settling.await else {
+            let result = self
+                .send_with_retries(
+                    &view,
+                    request.clone(),
+                    &header,
+                    timeout,
+                    deadline,
+                    &mut progress,
+                )
+                .await;
+            let Some(result) = self
+                .finish_or_fail_over(&request, result, &progress, &mut failover, deadline)
+                .await
+            else {
                 continue;
             };
             let is_outdated = match &result {
@@ -208,18 +218,19 @@ impl Client {
             };
             refreshed += 1;
             if is_outdated && refreshed <= REFRESHES_MAX {
-                // The search continues after this request times out, so that the next request can
-                // use its result.
+                // The refresh is spawned so that it outlives this request's timeout, and the next
+                // request benefits from it.
                 let client = self.clone();
-                let known = view.layout.version();
+                let version = view.layout.version();
                 let has_other_contact = || {
                     let regions = self.shared.regions();
-                    regions.contact(&progress.region) != contact
-                        || regions.has_left(&progress.region)
+                    regions.contact_node(&progress.region) != contact
+                        || regions.has_failed_over_from(&progress.region)
                 };
-                let looking = tokio::spawn(async move { client.refresh(known).await });
-                // The search may also find a node that was no candidate, and can forward.
-                if let Ok(Ok(is_newer)) = timeout_at(deadline, looking).await
+                let refresh = tokio::spawn(async move { client.refresh_layout(version).await });
+                // The refresh may also reach a node that was not a candidate, but can forward the
+                // request.
+                if let Ok(Ok(is_newer)) = timeout_at(deadline, refresh).await
                     && (is_newer || has_other_contact())
                 {
                     continue;
@@ -233,67 +244,74 @@ impl Client {
         }
     }
 
-    /// Looks for a layout newer than `version`. Asks the connected nodes first, then every known
-    /// address. Returns whether the client knows a newer one now.
-    pub(crate) async fn refresh(&self, version: u64) -> bool {
-        let is_known = || self.view().layout.version() > version;
-        let mut last = self.shared.refreshing.lock().await;
-        if is_known() {
+    /// Fetches a layout newer than `version`, first from the connected nodes and then from every
+    /// known address. Returns whether the client now has a newer layout.
+    pub(crate) async fn refresh_layout(&self, version: u64) -> bool {
+        let has_newer_layout = || self.view().layout.version() > version;
+        let mut last_failure = self.shared.refreshing.lock().await;
+        if has_newer_layout() {
             return true;
         }
-        if last.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL) {
+        if last_failure.is_some_and(|failed_at| failed_at.elapsed() < REFRESH_INTERVAL) {
             return false;
         }
         let deadline = Instant::now() + REFRESH_TIMEOUT;
         let view = self.view();
-        let open = view.links.values().filter_map(|link| link.current());
-        for open in open.collect::<Vec<_>>() {
-            let send_result = open.send(Header::default(), Request::Describe);
-            if let Ok(mut sent) = send_result
-                && let Ok(Ok(Response::Described(described))) =
-                    tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, sent.response()).await
-                && let Ok(described) = NodeDescription::parse(described)
+        let connections: Vec<_> = view
+            .links
+            .values()
+            .filter_map(|link| link.open_connection())
+            .collect();
+        for connection in connections {
+            let send_result = connection.send(Header::default(), Request::Describe);
+            if let Ok(mut pending) = send_result
+                && let Ok(Ok(Response::Described(response))) =
+                    tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, pending.response()).await
+                && let Ok(description) = NodeDescription::parse(response)
             {
-                self.use_layout(described.layout);
-                if is_known() {
+                self.use_layout(description.layout);
+                if has_newer_layout() {
                     return true;
                 }
             }
         }
-        let links = view.links.values().map(|link| link.address().to_owned());
-        let all = self.shared.endpoints.iter().cloned().chain(links);
-        let addresses: Vec<String> = all.collect::<BTreeSet<_>>().into_iter().collect();
-        if let Ok((node, open, described)) =
+        let mut addresses: BTreeSet<String> = self.shared.endpoints.iter().cloned().collect();
+        addresses.extend(view.links.values().map(|link| link.address().to_owned()));
+        let addresses: Vec<String> = addresses.into_iter().collect();
+        if let Ok((node, connection, description)) =
             find_node(&self.shared.transport, &addresses, deadline).await
         {
-            self.use_layout(described.layout);
+            self.use_layout(description.layout);
             if let Some(link) = self.view().links.get(&node) {
-                link.opened(open);
-                self.update_regions(|regions| regions.responded(node));
+                link.store_connection(connection);
+                self.update_regions(|regions| regions.record_response(node));
             }
         }
-        *last = (!is_known()).then(Instant::now);
-        is_known()
+        *last_failure = (!has_newer_layout()).then(Instant::now);
+        has_newer_layout()
     }
 
-    /// Uses this layout from now on, unless the client already knows a newer one.
+    /// Switches to `layout` if it is newer than the current one.
     fn use_layout(&self, layout: Arc<Layout>) {
-        let view = self.shared.view.lock();
-        let mut view = view.unwrap_or_else(PoisonError::into_inner);
+        let mut view = self
+            .shared
+            .view
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if layout.version() > view.layout.version() {
             self.update_regions(|regions| regions.use_layout(&layout));
             *view = Arc::new(ClusterView::new(layout, Some(&view)));
         }
     }
 
-    /// Connects to the preferred node of a request in the background, if there is no connection
-    /// yet. This request may use another node, because that one is connected already. The next
-    /// request can then use the preferred node.
+    /// Dials a request's preferred node in the background, if it is not connected yet. The current
+    /// request may go to an already connected node, but later ones can use the preferred node.
     fn preconnect(&self, link: &Arc<Link>) {
         if link.status() == LinkStatus::Untried && !link.is_being_dialled() {
-            let (link, transport) = (link.clone(), self.shared.transport.clone());
+            let link = link.clone();
+            let transport = self.shared.transport.clone();
             tokio::spawn(async move {
-                // The link records a failure.
+                // The link itself records a failed dial.
                 let _ = link.connect(&transport).await;
             });
         }

@@ -45,9 +45,11 @@ impl<T> ExplainOutput<T> {
 }
 
 impl ExplainOutput<()> {
-    /// Takes over the explanation and token of one step of an operation, and returns its result.
+    /// Keeps the explanation and token from one step of a multi-request operation, and returns the
+    /// step's result.
     pub(crate) fn record<T>(&mut self, step: ExplainOutput<T>) -> Result<T, Error> {
-        (self.explanation, self.token) = (step.explanation, step.token);
+        self.explanation = step.explanation;
+        self.token = step.token;
         step.result
     }
 }

@@ -1,9 +1,8 @@
 //! The I/O of region failover: sends probes, reports failovers, and restarts requests in another
 //! region. `regions` makes the decisions.
 //!
-//! A client keeps a connection to each region. The connection gives the round trip, and requests
-//! can use it at once after a failover. An idle client in its local region sends nothing but the
-//! pings of its connections.
+//! A client keeps a connection to each region, which provides the round-trip time and is ready for
+//! use right after a failover. An idle client in its local region sends only keep-alive pings.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,24 +17,24 @@ use crate::error::Error;
 use crate::regions::{Event, EventKind, PROBE_INTERVAL, RegionName, Regions, RetryDecision};
 use crate::routing::RequestProgress;
 
-/// How long the response to a probe is awaited. A late response still shows that the region is up.
+/// The timeout for a probe. It is long, because even a late response shows that the region is up.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often a request that waits for a suspect region checks whether the client has moved.
+/// How often a request that is waiting on a suspect region checks for a failover.
 const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The pause before a request is sent again to a region that may be down because it rejects.
+/// The delay before resending a request to a region that rejected it and may be down.
 const REJECTION_PAUSE: Duration = Duration::from_millis(250);
 
-/// The time for the handshakes of the search for the nearest region, apart from their round trips.
+/// The allowance for handshakes, beyond their round trips, when probing for the nearest region.
 const SEARCH_SLACK: Duration = Duration::from_millis(50);
 
-/// The retry state of one request across regions. `Regions` has the state of the client.
+/// The cross-region retry state of one request. The client-wide state is in `Regions`.
 #[derive(Default)]
 pub(crate) struct Failover {
     /// When a region first rejected the request.
     rejected_at: Option<Instant>,
-    /// Set if the next attempt finds out whether another region serves the request.
+    /// Set if the next attempt tests whether another region can serve the request.
     cross_region: Option<CrossRegionRetry>,
 }
 
@@ -46,23 +45,26 @@ struct CrossRegionRetry {
 }
 
 impl Client {
-    /// Reports an event to the regions, and carries out what follows from it.
-    pub(crate) fn update_regions<T>(&self, event: impl FnOnce(&mut Regions) -> T) -> T {
+    /// Applies `update` to the region state, then reports the resulting events and starts the probe
+    /// loop if necessary.
+    pub(crate) fn update_regions<T>(&self, update: impl FnOnce(&mut Regions) -> T) -> T {
         let mut regions = self.shared.regions();
-        let result = event(&mut regions);
-        let (events, starts_ticking) = (regions.take_events(), regions.start_ticking());
+        let result = update(&mut regions);
+        let events = regions.take_events();
+        let starts_ticking = regions.start_ticking();
         drop(regions);
         for event in &events {
-            self.report(event);
+            self.report_event(event);
         }
         if starts_ticking {
-            tokio::spawn(tick(Arc::downgrade(&self.shared)));
+            tokio::spawn(run_probe_loop(Arc::downgrade(&self.shared)));
         }
         result
     }
 
-    fn report(&self, event: &Event) {
-        let (from, to) = (&*event.from, &*event.to);
+    fn report_event(&self, event: &Event) {
+        let from = &*event.from;
+        let to = &*event.to;
         match event.kind {
             EventKind::Failover(reason) => {
                 self.shared.metrics.failovers.increment();
@@ -89,17 +91,21 @@ impl Client {
         }
     }
 
-    /// The region for the next attempt of a request.
+    /// Returns the region for a request's next attempt.
     pub(crate) fn region_for(&self, request: &Request, failover: &Failover) -> RegionName {
         match &failover.cross_region {
             Some(cross_region) => cross_region.to.clone(),
-            None => (self.shared.regions()).route(request, Instant::now().into_std()),
+            None => self
+                .shared
+                .regions()
+                .route(request, Instant::now().into_std()),
         }
     }
 
-    /// Records the result of a request in a region. Returns `None` if the request must start again.
-    /// It has changed nothing then. This may wait until it is known whether the region is down.
-    pub(crate) async fn settle(
+    /// Records a request's result in one region. Returns the final result, or `None` if the request
+    /// had no effect and must be restarted. May wait until a suspect region is known to be up or
+    /// down.
+    pub(crate) async fn finish_or_fail_over(
         &self,
         request: &Request,
         result: Result<Response, Error>,
@@ -107,7 +113,8 @@ impl Client {
         failover: &mut Failover,
         deadline: Instant,
     ) -> Option<Result<Response, Error>> {
-        let (region, now) = (&progress.region, Instant::now());
+        let region = &progress.region;
+        let now = Instant::now();
         let cross_region = failover.cross_region.take();
         let error = match result {
             Ok(_)
@@ -116,9 +123,13 @@ impl Client {
                 ..
             }) => {
                 self.update_regions(|regions| {
-                    regions.served(region, request);
+                    regions.record_success(region, request);
                     if let Some(cross_region) = cross_region {
-                        regions.served_instead(&cross_region.rejecter, request, now.into_std());
+                        regions.record_served_elsewhere(
+                            &cross_region.rejecter,
+                            request,
+                            now.into_std(),
+                        );
                     }
                 });
                 return Some(result);
@@ -137,15 +148,13 @@ impl Client {
         if Instant::now() >= deadline {
             return Some(Err(error));
         }
-        if self.shared.regions().has_left(region) {
+        if self.shared.regions().has_failed_over_from(region) {
             return None;
         }
-        let (first_at, rejections) = (
-            *failover.rejected_at.get_or_insert(now),
-            &progress.rejections,
-        );
-        let next = self.update_regions(|regions| {
-            regions.rejected(
+        let first_at = *failover.rejected_at.get_or_insert(now);
+        let rejections = &progress.rejections;
+        let decision = self.update_regions(|regions| {
+            regions.record_rejection(
                 region,
                 request,
                 rejections,
@@ -153,7 +162,7 @@ impl Client {
                 now.into_std(),
             )
         });
-        match next {
+        match decision {
             RetryDecision::Retry if now + REJECTION_PAUSE < deadline && self.try_spend_retry() => {
                 sleep(REJECTION_PAUSE).await;
             }
@@ -171,20 +180,21 @@ impl Client {
         None
     }
 
-    /// Waits until the client has left a region because that does not respond.
-    pub(crate) async fn left(&self, region: &str) {
+    /// Waits until the client has failed over from `region` because it is unreachable.
+    pub(crate) async fn wait_for_failover(&self, region: &str) {
         if !self.shared.regions().may_fail_over() {
             return std::future::pending().await;
         }
-        while !self.shared.regions().has_left(region) {
+        while !self.shared.regions().has_failed_over_from(region) {
             sleep(FAILOVER_CHECK_INTERVAL).await;
         }
     }
 
-    /// Looks for a nearer region, before the first request. A probe takes three round trips, so
-    /// this need not wait for far regions.
+    /// Probes for a nearer region before the first request. A probe takes three round trips, so the
+    /// wait is bounded by the local round-trip time rather than by distant regions.
     pub(crate) async fn find_nearest_region(&self, deadline: Instant) {
-        let (view, nodes) = (self.view(), self.shared.regions().probes_for_nearest());
+        let view = self.view();
+        let nodes = self.shared.regions().probes_for_nearest();
         let probes = nodes.into_iter().map(|node| self.probe_node(&view, node));
         let round_trip = self.shared.regions().local_round_trip().unwrap_or_default();
         let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
@@ -199,39 +209,47 @@ impl Client {
     pub(crate) fn probe_rtts(&self, view: &ClusterView) {
         let due = self.shared.regions().rtt_probes(Instant::now().into_std());
         for region in due {
-            let measure =
-                |node: &NodeId| Some((view.links.get(node)?.healthy()?.round_trip(), *node));
-            let nearest = region.nodes.iter().filter_map(measure).min();
+            let nearest = region
+                .nodes
+                .iter()
+                .filter_map(|node| {
+                    Some((
+                        view.links.get(node)?.healthy_connection()?.round_trip(),
+                        *node,
+                    ))
+                })
+                .min();
             if region.is_down || nearest.is_none() {
                 self.probe_node(view, region.probe);
             }
             if let Some((round_trip, node)) = nearest {
-                self.update_regions(|regions| regions.measured(node, round_trip));
+                self.update_regions(|regions| regions.record_round_trip(node, round_trip));
             }
         }
     }
 
     /// Probes a node in the background, and measures the round trip.
     pub(crate) fn probe_node(&self, view: &ClusterView, node: NodeId) -> JoinHandle<()> {
-        let (client, link) = (self.clone(), view.links.get(&node).cloned());
+        let client = self.clone();
+        let link = view.links.get(&node).cloned();
         let probe = async move {
-            let Ok(open) = link?.connect(&client.shared.transport).await else {
-                client.update_regions(|regions| regions.dial_failed(node));
+            let Ok(connection) = link?.connect(&client.shared.transport).await else {
+                client.update_regions(|regions| regions.record_dial_failure(node));
                 return None;
             };
             let sent_at = Instant::now();
-            let mut sent = open.send(Header::default(), Request::Describe).ok()?;
-            let response = sent.response().await.ok()?;
-            // The estimate of the connection is smoothed, so it remembers a slow handshake.
-            let round_trip = open.round_trip().min(sent_at.elapsed());
+            let mut pending = connection.send(Header::default(), Request::Describe).ok()?;
+            let response = pending.response().await.ok()?;
+            // The connection's RTT estimate is smoothed, so a slow handshake still inflates it.
+            let round_trip = connection.round_trip().min(sent_at.elapsed());
             client.update_regions(|regions| {
                 match response {
                     Response::Described(described) if described.not_ready.is_none() => {
-                        regions.ready(node, Instant::now().into_std());
+                        regions.record_ready(node, Instant::now().into_std());
                     }
-                    _ => regions.responded(node),
+                    _ => regions.record_response(node),
                 }
-                regions.measured(node, round_trip);
+                regions.record_round_trip(node, round_trip);
             });
             Some(())
         };
@@ -239,9 +257,10 @@ impl Client {
     }
 }
 
-/// Sends the rounds of probes. Ends when none are needed, or when the client is dropped.
-async fn tick(shared: Weak<Shared>) {
-    while let Some(client) = shared.upgrade().map(Client::of) {
+/// Sends a round of probes every [`PROBE_INTERVAL`], until none are needed or the client is
+/// dropped.
+async fn run_probe_loop(shared: Weak<Shared>) {
+    while let Some(client) = shared.upgrade().map(Client::from_shared) {
         let Some(nodes) = client.update_regions(Regions::tick) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Fencing tokens (Kleppmann, 2016): writes that return their position in the order of their key.
+//! Fencing tokens (Kleppmann, 2016): numbers that increase with every write to a key.
 
 use crate::explain::ExplainOutput;
 
@@ -36,7 +36,7 @@ impl<T> FencedOutput<T> {
 
 impl<T> ExplainOutput<T> {
     /// Adds the fencing token to the result.
-    pub(crate) fn fenced(self) -> ExplainOutput<FencedOutput<T>> {
+    pub(crate) fn with_fencing_token(self) -> ExplainOutput<FencedOutput<T>> {
         let token = self.token;
         self.and_then(|value| Ok(FencedOutput { value, token }))
     }
@@ -75,7 +75,7 @@ macro_rules! impl_write_request {
             type IntoFuture = crate::requests::BoxFuture<$life, Self::Output>;
 
             fn into_future(self) -> Self::IntoFuture {
-                Box::pin(async move { self.0.run().await.fenced().result })
+                Box::pin(async move { self.0.run().await.with_fencing_token().result })
             }
         }
 
@@ -87,7 +87,7 @@ macro_rules! impl_write_request {
 
             fn into_future(self) -> Self::IntoFuture {
                 let write = self.0.0;
-                Box::pin(async move { write.run().await.fenced() })
+                Box::pin(async move { write.run().await.with_fencing_token() })
             }
         }
     };

@@ -205,7 +205,7 @@ impl Map {
     fn try_change(&self, operation: Result<Operation, String>) -> CrdtUpdateRequest {
         match operation {
             Ok(operation) => self.0.change(operation),
-            Err(reason) => self.0.change(Operation::Delete).invalid(reason),
+            Err(reason) => self.0.change(Operation::Delete).with_error(reason),
         }
     }
 

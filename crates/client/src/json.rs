@@ -14,14 +14,14 @@ use crate::error::Error;
 use crate::explain::ExplainOutput;
 use crate::fencing::impl_write_request;
 use crate::options::{get_options, metadata_options, ttl_options, write_options};
-use crate::reads::{ExpectedKind, GetRequest, KeyRead, convert};
+use crate::reads::{ExpectedKind, GetRequest, KeyRead, convert_entry};
 use crate::requests::{RequestBuilder, impl_request};
 use crate::value::Object;
 use crate::writes::PutRequest;
 
 /// The upper bound of the random backoff after the first conflict. It doubles with each attempt.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(5);
-/// Long enough for a few dozen clients to make progress on one key.
+/// The backoff cap. It is long enough for a few dozen clients to make progress on one key.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// A dot that matches no value.
 const NO_DOT: &str = "none";
@@ -158,7 +158,11 @@ impl<'a, T: DeserializeOwned> GetJsonRequest<'a, T> {
     get_options!();
 
     async fn run(self) -> ExplainOutput<Option<T>> {
-        let output = self.builder.send_read().await.and_then(convert::<Object>);
+        let output = self
+            .builder
+            .send_read()
+            .await
+            .and_then(convert_entry::<Object>);
         output.and_then(|object| match (object, self.resolver) {
             (Some(object), Some(merge)) => object.resolve(merge).map(Some),
             (Some(object), None) => object.json().map(Some),
@@ -231,7 +235,7 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
     ttl_options!();
     metadata_options!();
 
-    /// The bucket, with a timeout that ends at `deadline`.
+    /// Returns a bucket handle whose requests time out at `deadline`.
     fn bucket(&self, deadline: Instant) -> Bucket {
         let client = self.builder.client.with_timeout(remaining(deadline));
         client.bucket(&self.builder.request.keys[0].bucket)
@@ -260,7 +264,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
         if let Err(error) = self.builder.validate() {
             return ExplainOutput::unsent(Err(error));
         }
-        let (options, deadline) = (self.builder.request.options, deadline(self.builder.timeout));
+        let options = self.builder.request.options;
+        let deadline = deadline(self.builder.timeout);
         let mut last = ExplainOutput::unsent(Ok(()));
         let result = match self.retry_on_conflict(deadline, None, &mut last).await {
             Err(error) if may_use_fallbacks(self.bucket(deadline), options, &error).await => {
@@ -274,8 +279,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
         last.and_then(|()| result)
     }
 
-    /// `no_primary` is the error of an earlier attempt that reached no primary. `last` receives the
-    /// explanation and fencing token of each request.
+    /// Runs the read-modify-write loop. `no_primary` is the error from an earlier attempt that
+    /// reached no primary. `last` receives the explanation and fencing token of each request.
     async fn retry_on_conflict(
         &mut self,
         deadline: Instant,
@@ -304,9 +309,10 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
                     let _ = put.if_match(NO_DOT).await;
                 }
                 // The caller must not mistake an unreadable key for an absent one.
-                return no_primary
-                    .filter(|_| object.is_none())
-                    .map_or(Ok(output), Err);
+                return match no_primary {
+                    Some(error) if object.is_none() => Err(error),
+                    _ => Ok(output),
+                };
             };
             let put = put.json(value).condition(condition);
             let put = Box::pin(put.context(object.map(|object| object.context)).run());
@@ -327,8 +333,8 @@ impl<T: Serialize + DeserializeOwned, R: UpdateOutput<T>> UpdateJsonRequest<'_, 
     }
 }
 
-/// Whether an update continues with only fallback nodes after this error. In an `lww` bucket, its
-/// result would replace the value that it could not read.
+/// Returns whether an update may continue with only fallback nodes after this error. It must not in
+/// an `lww` bucket, where its result would overwrite the value that it could not read.
 async fn may_use_fallbacks(bucket: Bucket, options: Options, error: &Error) -> bool {
     use quorate_protocol::Rejection::Unavailable;
 

@@ -1,11 +1,12 @@
 //! Latency-aware routing: estimates the response time of each node, and detects stalled nodes.
 //!
-//! Nodes do the same for each other (`cluster/latency.rs` in the crate `quorate-node`). The client
-//! keeps a smoothed mean and a smoothed mean deviation of the response times (Jacobson 1988, RFC
-//! 6298), and tracks the responses that a node owes. A node is *unresponsive* if it owes a response
-//! and has sent nothing for longer than expected. Other nodes are then asked first. Otherwise a
-//! stopped node would delay every request on its keys until its connection times out, some seconds
-//! later.
+//! The client keeps a smoothed mean and mean deviation of each node's response times (Jacobson
+//! 1988, RFC 6298), and counts its outstanding requests. A node is *unresponsive* if it has an
+//! outstanding request and has sent nothing for longer than expected. Other nodes are then tried
+//! first; otherwise a stopped node would delay every request for its keys until the connection
+//! timed out, seconds later.
+//!
+//! Nodes track each other in the same way (`cluster/latency.rs` in `quorate-node`).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use quorate_protocol::{Rejection, Request, Response};
 /// earlier one.
 const RETRY_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
-/// The kinds of requests. Each has its own response times.
+/// The kinds of requests whose latencies are tracked separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RpcKind {
     Read,
@@ -24,13 +25,15 @@ pub(crate) enum RpcKind {
 }
 
 impl RpcKind {
-    /// `None` for requests without a key, whose latency is unbounded.
+    /// Classifies a request. Returns `None` for requests without a key, whose latency is unbounded.
     ///
     /// A read that takes a reservation counts as a write. It waits for the write owner, and a late
     /// hedge would take a second reservation.
-    pub(crate) fn of(request: &Request) -> Option<RpcKind> {
+    pub(crate) fn for_request(request: &Request) -> Option<RpcKind> {
         request.target()?;
-        let reserves = request.options().is_some_and(|of| of.reservation.is_some());
+        let reserves = request
+            .options()
+            .is_some_and(|options| options.reservation.is_some());
         Some(if request.is_write() || reserves {
             RpcKind::Write
         } else {
@@ -38,16 +41,17 @@ impl RpcKind {
         })
     }
 
-    /// The expected response time of a node that has not responded yet, in addition to the round
-    /// trip, and the bounds of every later estimate. The lower bound leaves the node time to hedge,
-    /// which nodes do after 5 ms at the earliest. A write may have to wait for a stalled disk.
-    fn bounds(self) -> (Duration, Duration, Duration) {
-        let (unknown, least, most) = match self {
+    /// Returns the initial, minimum and maximum latency estimates. The initial one applies, on top
+    /// of the round trip, until the node first responds. The minimum leaves the node time for its
+    /// own hedging, which starts after 5 ms at the earliest. A write may have to wait for a stalled
+    /// disk.
+    fn latency_bounds(self) -> (Duration, Duration, Duration) {
+        let (initial, min, max) = match self {
             RpcKind::Read => (100, 20, 500),
             RpcKind::Write => (1_000, 200, 1_000),
         };
         let ms = Duration::from_millis;
-        (ms(unknown), ms(least), ms(most))
+        (ms(initial), ms(min), ms(max))
     }
 }
 
@@ -56,29 +60,31 @@ struct LatencyEstimate {
     mean: Duration,
     deviation: Duration,
     is_known: bool,
-    /// How many responses the node owes.
+    /// The number of outstanding requests.
     awaited: u32,
-    /// Since when the node has owed a response without sending anything.
+    /// Since when the node has been silent with a request outstanding.
     owes_since: Option<Instant>,
 }
 
 impl LatencyEstimate {
-    fn expected(&self, kind: RpcKind, round_trip: Duration) -> Duration {
-        let (unknown, least, most) = kind.bounds();
+    fn expected_latency(&self, kind: RpcKind, round_trip: Duration) -> Duration {
+        let (initial, min, max) = kind.latency_bounds();
         if self.is_known {
-            (self.mean + 4 * self.deviation).clamp(least, most)
+            (self.mean + 4 * self.deviation).clamp(min, max)
         } else {
-            unknown + 2 * round_trip
+            initial + 2 * round_trip
         }
     }
 
-    fn measured(&mut self, took: Duration) {
+    fn record_sample(&mut self, latency: Duration) {
         if !self.is_known {
-            (self.mean, self.deviation, self.is_known) = (took, took / 2, true);
+            self.mean = latency;
+            self.deviation = latency / 2;
+            self.is_known = true;
             return;
         }
-        self.deviation = self.deviation * 3 / 4 + self.mean.abs_diff(took) / 4;
-        self.mean = self.mean * 7 / 8 + took / 8;
+        self.deviation = self.deviation * 3 / 4 + self.mean.abs_diff(latency) / 4;
+        self.mean = self.mean * 7 / 8 + latency / 8;
     }
 }
 
@@ -92,14 +98,14 @@ struct State {
     round_trip: Duration,
     estimates: [LatencyEstimate; 2],
     asked_at: Option<Instant>,
-    /// When the node last said that it cannot serve any request now.
+    /// When the node last reported that it cannot serve any requests.
     failed_at: Option<Instant>,
 }
 
 impl State {
     fn record_activity(&mut self, now: Instant) {
-        for of in &mut self.estimates {
-            of.owes_since = (of.awaited > 0).then_some(now);
+        for estimate in &mut self.estimates {
+            estimate.owes_since = (estimate.awaited > 0).then_some(now);
         }
     }
 }
@@ -116,75 +122,76 @@ impl PeerStats {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn asked(&self, kind: RpcKind, now: Instant) {
+    pub(crate) fn record_request(&self, kind: RpcKind, now: Instant) {
         let mut state = self.state();
         state.asked_at = Some(now);
-        let of = &mut state.estimates[kind as usize];
-        of.awaited += 1;
-        of.owes_since.get_or_insert(now);
+        let estimate = &mut state.estimates[kind as usize];
+        estimate.awaited += 1;
+        estimate.owes_since.get_or_insert(now);
     }
 
-    /// Records that the node sent something, even a response that no task waits for any more.
+    /// Records any traffic from the node, including responses to abandoned requests.
     pub(crate) fn record_activity(&self, now: Instant) {
         self.state().record_activity(now);
     }
 
-    /// Records the response to a request that was sent at `asked_at`.
-    pub(crate) fn responded(
+    /// Records the response to a request that was sent at `sent_at`.
+    pub(crate) fn record_response(
         &self,
         kind: RpcKind,
-        asked_at: Instant,
+        sent_at: Instant,
         now: Instant,
         response: &Response,
     ) {
         let mut state = self.state();
-        let of = &mut state.estimates[kind as usize];
-        of.awaited = of.awaited.saturating_sub(1);
-        // A rejection shows that the node is alive. It is not measured, because it comes quickly
-        // even from a slow node.
+        let estimate = &mut state.estimates[kind as usize];
+        estimate.awaited = estimate.awaited.saturating_sub(1);
+        // A rejection shows that the node is alive, but is not a latency sample, because even a
+        // slow node rejects quickly.
         match response {
             Response::Rejected(rejection) => {
                 use Rejection::{DiskFailed, Draining, Overloaded};
                 let failed = matches!(rejection, DiskFailed(_) | Overloaded | Draining);
                 state.failed_at = failed.then_some(now);
             }
-            // This may contain a rejection or a result, so it is not measured.
+            // This may wrap either a rejection or a result, so it is not sampled.
             Response::Explained(_) => {}
             _ => {
-                of.measured(now.duration_since(asked_at));
+                estimate.record_sample(now.duration_since(sent_at));
                 state.failed_at = None;
             }
         }
         state.record_activity(now);
     }
 
-    /// Records that the caller no longer waits for a response. An unresponsive node stays
-    /// unresponsive.
-    pub(crate) fn abandoned(&self, kind: RpcKind) {
-        let of = &mut self.state().estimates[kind as usize];
-        of.awaited = of.awaited.saturating_sub(1);
+    /// Records that the caller stopped waiting for a response. This does not clear the node's
+    /// unresponsive status.
+    pub(crate) fn record_abandoned(&self, kind: RpcKind) {
+        let estimate = &mut self.state().estimates[kind as usize];
+        estimate.awaited = estimate.awaited.saturating_sub(1);
     }
 
     /// The time within which nearly all responses arrive.
-    pub(crate) fn expected(&self, kind: RpcKind) -> Duration {
+    pub(crate) fn expected_latency(&self, kind: RpcKind) -> Duration {
         let state = self.state();
-        state.estimates[kind as usize].expected(kind, state.round_trip)
+        state.estimates[kind as usize].expected_latency(kind, state.round_trip)
     }
 
-    /// Whether the node should be asked last: it is unresponsive, or it said that it cannot serve
-    /// requests. This holds for one second, and then the node gets another request.
+    /// Returns whether the node should be tried last, because it is unresponsive or reported that
+    /// it cannot serve requests. This expires after one second, so that the node gets another
+    /// request.
     pub(crate) fn is_unhealthy(&self, now: Instant) -> bool {
         let state = self.state();
-        let within = |at: Option<Instant>| {
-            at.is_some_and(|at| now.duration_since(at) < RETRY_UNRESPONSIVE_AFTER)
+        let is_recent = |time: Option<Instant>| {
+            time.is_some_and(|time| now.duration_since(time) < RETRY_UNRESPONSIVE_AFTER)
         };
-        let is_unresponsive = |kind: RpcKind| {
-            let of = &state.estimates[kind as usize];
-            let silence = of.owes_since.map(|since| now.duration_since(since));
-            silence.is_some_and(|silence| silence >= of.expected(kind, state.round_trip))
-        };
-        let is_unresponsive = is_unresponsive(RpcKind::Read) || is_unresponsive(RpcKind::Write);
-        within(state.failed_at) || (is_unresponsive && within(state.asked_at))
+        let is_unresponsive = [RpcKind::Read, RpcKind::Write].into_iter().any(|kind| {
+            let estimate = &state.estimates[kind as usize];
+            estimate.owes_since.is_some_and(|since| {
+                now.duration_since(since) >= estimate.expected_latency(kind, state.round_trip)
+            })
+        });
+        is_recent(state.failed_at) || (is_unresponsive && is_recent(state.asked_at))
     }
 }
 
@@ -198,21 +205,21 @@ mod tests {
     fn the_expected_time_follows_the_measurements_within_bounds() {
         let stats = PeerStats::default();
         let start = Instant::now();
-        let read = |took: Duration| {
-            stats.asked(RpcKind::Read, start);
-            stats.responded(RpcKind::Read, start, start + took, &Response::Applied(1));
+        let read = |latency: Duration| {
+            stats.record_request(RpcKind::Read, start);
+            stats.record_response(RpcKind::Read, start, start + latency, &Response::Applied(1));
         };
-        assert_eq!(stats.expected(RpcKind::Read), 100 * MS);
+        assert_eq!(stats.expected_latency(RpcKind::Read), 100 * MS);
         let far = PeerStats::new(200 * MS);
-        assert_eq!(far.expected(RpcKind::Read), 500 * MS);
+        assert_eq!(far.expected_latency(RpcKind::Read), 500 * MS);
         (0..50).for_each(|_| read(MS));
-        assert_eq!(stats.expected(RpcKind::Read), 20 * MS);
+        assert_eq!(stats.expected_latency(RpcKind::Read), 20 * MS);
         (0..50).for_each(|_| read(80 * MS));
-        let far = stats.expected(RpcKind::Read);
+        let far = stats.expected_latency(RpcKind::Read);
         assert!(far > 79 * MS && far < 120 * MS, "{far:?}");
         (0..50).for_each(|_| read(2_000 * MS));
-        assert_eq!(stats.expected(RpcKind::Read), 500 * MS);
-        assert_eq!(stats.expected(RpcKind::Write), 1_000 * MS);
+        assert_eq!(stats.expected_latency(RpcKind::Read), 500 * MS);
+        assert_eq!(stats.expected_latency(RpcKind::Write), 1_000 * MS);
     }
 
     #[test]
@@ -220,29 +227,29 @@ mod tests {
         let stats = PeerStats::default();
         let start = Instant::now();
         let at = |ms: u32| start + ms * MS;
-        stats.asked(RpcKind::Read, at(0));
+        stats.record_request(RpcKind::Read, at(0));
         assert!(!stats.is_unhealthy(at(99)));
         assert!(stats.is_unhealthy(at(100)));
-        // The caller gives up on this response. The node stays unresponsive.
-        stats.abandoned(RpcKind::Read);
+        // The node is still unresponsive after the caller abandons the request.
+        stats.record_abandoned(RpcKind::Read);
         assert!(stats.is_unhealthy(at(999)));
         assert!(!stats.is_unhealthy(at(1_000)));
-        stats.asked(RpcKind::Read, at(1_000));
+        stats.record_request(RpcKind::Read, at(1_000));
         assert!(stats.is_unhealthy(at(1_000)));
         stats.record_activity(at(1_100));
         assert!(!stats.is_unhealthy(at(1_100)));
         assert!(stats.is_unhealthy(at(1_200)));
-        stats.responded(RpcKind::Read, at(1_000), at(1_400), &Response::Applied(1));
+        stats.record_response(RpcKind::Read, at(1_000), at(1_400), &Response::Applied(1));
         assert!(!stats.is_unhealthy(at(9_000)));
     }
 
     #[test]
-    fn rejections_because_of_the_request_do_not_make_a_node_unhealthy() {
+    fn request_specific_rejections_do_not_make_a_node_unhealthy() {
         let stats = PeerStats::default();
         let start = Instant::now();
         let reject = |rejection| {
-            stats.asked(RpcKind::Write, start);
-            stats.responded(RpcKind::Write, start, start, &Response::Rejected(rejection));
+            stats.record_request(RpcKind::Write, start);
+            stats.record_response(RpcKind::Write, start, start, &Response::Rejected(rejection));
         };
         reject(Rejection::ConditionFailed("it stands".into()));
         assert!(!stats.is_unhealthy(start));

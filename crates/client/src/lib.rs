@@ -260,13 +260,17 @@
 //! Code that uses the documented API compiles with later 0.x versions, and older clients work with
 //! newer clusters. The public types are independent of the wire protocol.
 
-// `routing` decides which node gets a request and what follows from an outcome. `regions` decides
-// which region gets it. Both do no I/O. `failover` probes the regions, and follows a move.
-// `link` keeps one connection per node, `retry` sends a request to one node after the other, and
-// `execute` drives them. `client` has their shared state. `reads`, `writes`, `crdt`, `json`,
-// `listing` and `batch` build the requests, for which `bucket`, `counter` and `handles` are the
-// entry points. `options` defines each option once.
-// `internal` has what only Quorate's own programs use.
+// Module overview:
+//
+// - `bucket`, `counter` and `handles` are the entry points for requests.
+// - `reads`, `writes`, `crdt`, `json`, `listing` and `batch` build the requests, and `options`
+//   defines each option once.
+// - `routing` selects the node for a request and the next step after each outcome, and `regions`
+//   selects the region. Neither performs I/O.
+// - `link` keeps one connection per node, `retry` tries the candidate nodes in turn, and `failover`
+//   probes regions and restarts requests after a failover. `execute` drives all three, and `client`
+//   holds their shared state.
+// - `internal` is the API for Quorate's own programs.
 
 mod batch;
 mod bucket;

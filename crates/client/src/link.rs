@@ -1,4 +1,4 @@
-//! The connection to one node. It carries many requests, and it is redialled with a backoff.
+//! The connection to one node: request multiplexing, and reconnection with backoff.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,20 +18,21 @@ use crate::latency::{PeerStats, RpcKind};
 use crate::liveness::{self, ActivityGuard, RequestActivity};
 use crate::routing::LinkStatus;
 
-/// For this long after a failed dial, the client prefers other nodes. The pause doubles with each
-/// further failure up to the maximum. With a shorter maximum, every request of a busy client would
-/// dial a dead node. With a longer one, the client would notice too late that a node is back.
+/// How long the client prefers other nodes after a failed dial. The backoff doubles with each
+/// further failure. With a lower cap, every request of a busy client would dial a dead node; with a
+/// higher one, the client would be slow to notice a recovery.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
-/// The bytes of the large requests that may be in flight on one connection. A node has at least
-/// 64 MiB for them, and rejects what does not fit.
+/// The limit on the total size of large requests in flight on one connection. A node reserves at
+/// least 64 MiB for them, and rejects the excess.
 const LARGE_BYTES_MAX: usize = 48 << 20;
 
-/// The requests that wait for a response, by id. `None` once the connection is closed.
+/// The response channels of in-flight requests, by request id. `None` once the connection is
+/// closed.
 type PendingResponses = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Response>>>>>;
 
-/// Whether the node has said that it is about to stop. It is set under the lock of
-/// [`PendingResponses`], and no request is added from then on.
+/// Whether the node has announced its shutdown. The flag is set under the [`PendingResponses`]
+/// lock, and no requests are added afterwards.
 type IsStopping = Arc<AtomicBool>;
 
 /// How the client reaches nodes.
@@ -42,7 +43,7 @@ pub(crate) enum Transport {
     InProcess(Arc<dyn InProcessTransport>),
 }
 
-/// A cluster in this process, as a client uses it. `quorate-testing` implements one.
+/// The transport to an in-process cluster, implemented by `quorate-testing`.
 pub trait InProcessTransport: std::fmt::Debug + Send + Sync {
     /// The initial layout for routing requests.
     fn layout(&self) -> Layout;
@@ -50,11 +51,11 @@ pub trait InProcessTransport: std::fmt::Debug + Send + Sync {
     /// Whether the node is running.
     fn is_running(&self, node: NodeId) -> bool;
 
-    /// Passes a request to a node. If the node stops, it drops `response`, and the request may have
-    /// been carried out. If the client no longer needs the response, it drops the receiver.
+    /// Submits a request to a node. If the node stops, it drops `response`, and the outcome is
+    /// unknown. The client cancels a request by dropping the receiver.
     ///
     /// # Errors
-    /// The reason why the node did not take the request. It has done nothing then.
+    /// The reason why the node did not accept the request, which then has had no effect.
     fn submit(
         &self,
         node: NodeId,
@@ -89,7 +90,7 @@ struct QuicConnection {
 }
 
 impl QuicConnection {
-    /// Passes the response to the task that waits for it, if there is one.
+    /// Delivers a response to the waiting task, if there is one.
     fn complete(&self, id: u64, response: Response) {
         let mut waiting = self.waiting.lock().expect("mutex poisoned");
         if let Some(reply_to) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) {
@@ -109,10 +110,10 @@ impl Drop for QuicConnection {
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     response: oneshot::Receiver<Response>,
-    /// Whether the response can no longer come.
+    /// Whether the connection closed before the response arrived.
     is_lost: bool,
-    /// The connection that carries the request, and the request's id. `None` for a cluster in this
-    /// process.
+    /// The connection that carries the request, and the request id. `None` for an in-process
+    /// cluster.
     channel: Option<(Sender, PendingResponses, u64)>,
     /// When the request was sent, for measuring the response time. `None` once that is recorded.
     timed: Option<(RpcKind, Instant)>,
@@ -126,23 +127,23 @@ impl Drop for PendingRequest {
             && let Some(waiting) = &mut *waiting.lock().expect("mutex poisoned")
             && waiting.remove(id).is_some()
         {
-            // If it cannot be sent, the node ends the request at its deadline.
+            // If this message cannot be sent, the request times out on the node instead.
             let _ = sender.send(Message::Abandon(vec![RequestId(*id)]).encode());
         }
         if let Some((kind, _)) = self.timed {
-            self.stats.abandoned(kind);
+            self.stats.record_abandoned(kind);
         }
     }
 }
 
 impl PendingRequest {
-    /// Waits for the response, or returns why the connection ended. If the future is dropped before
-    /// it is ready, the method can be called again.
+    /// Waits for the response, or returns why the connection closed. This method is cancel safe.
     pub(crate) async fn response(&mut self) -> Result<Response, String> {
         if !self.is_lost {
             if let Ok(response) = (&mut self.response).await {
-                if let Some((kind, at)) = self.timed.take() {
-                    self.stats.responded(kind, at, Instant::now(), &response);
+                if let Some((kind, sent_at)) = self.timed.take() {
+                    self.stats
+                        .record_response(kind, sent_at, Instant::now(), &response);
                 }
                 return Ok(response);
             }
@@ -154,11 +155,11 @@ impl PendingRequest {
         }
     }
 
-    /// The time within which nearly all responses arrive. `None` for requests that may take any
-    /// time.
-    pub(crate) fn expected(&self) -> Option<Duration> {
+    /// Returns the time within which nearly all responses arrive, or `None` if this request's
+    /// latency is unbounded.
+    pub(crate) fn expected_latency(&self) -> Option<Duration> {
         let (kind, _) = self.timed?;
-        Some(self.stats.expected(kind))
+        Some(self.stats.expected_latency(kind))
     }
 }
 
@@ -168,7 +169,7 @@ impl NodeConnection {
         let waiting: PendingResponses = Arc::new(Mutex::new(Some(HashMap::new())));
         let stats = Arc::new(PeerStats::new(sender.rtt()));
         let is_stopping = IsStopping::default();
-        let reading = read(
+        let reading = read_responses(
             receiver,
             sender.clone(),
             waiting.clone(),
@@ -186,15 +187,16 @@ impl NodeConnection {
             next_id: AtomicU64::new(1),
             activity,
         });
-        Self::over(channel, stats)
+        Self::with_channel(channel, stats)
     }
 
     pub(crate) fn in_process(cluster: Arc<dyn InProcessTransport>, node: NodeId) -> Arc<Self> {
-        let (channel, stats) = (Channel::InProcess(cluster, node), Arc::default());
-        Self::over(channel, stats)
+        let channel = Channel::InProcess(cluster, node);
+        let stats = Arc::default();
+        Self::with_channel(channel, stats)
     }
 
-    fn over(channel: Channel, stats: Arc<PeerStats>) -> Arc<Self> {
+    fn with_channel(channel: Channel, stats: Arc<PeerStats>) -> Arc<Self> {
         Arc::new(NodeConnection {
             channel,
             large_bytes: Arc::new(Semaphore::new(LARGE_BYTES_MAX)),
@@ -203,7 +205,7 @@ impl NodeConnection {
     }
 
     /// Waits until a large request may be sent. Keep the permit until the response arrives.
-    pub(crate) async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
+    pub(crate) async fn reserve_bytes(&self, bytes: usize) -> OwnedSemaphorePermit {
         let bytes = bytes.clamp(INLINE_MAX, LARGE_BYTES_MAX) as u32;
         let permit = Arc::clone(&self.large_bytes).acquire_many_owned(bytes);
         permit.await.expect("this semaphore is never closed")
@@ -211,8 +213,8 @@ impl NodeConnection {
 
     fn is_open(&self) -> bool {
         match &self.channel {
-            Channel::Connection(connected) => {
-                !connected.sender.is_closed() && !connected.is_stopping.load(Ordering::Relaxed)
+            Channel::Connection(quic) => {
+                !quic.sender.is_closed() && !quic.is_stopping.load(Ordering::Relaxed)
             }
             Channel::InProcess(cluster, node) => cluster.is_running(*node),
         }
@@ -221,7 +223,7 @@ impl NodeConnection {
     /// The round trip time to the node.
     pub(crate) fn round_trip(&self) -> Duration {
         match &self.channel {
-            Channel::Connection(connected) => connected.sender.rtt(),
+            Channel::Connection(quic) => quic.sender.rtt(),
             Channel::InProcess(..) => Duration::ZERO,
         }
     }
@@ -236,7 +238,7 @@ impl NodeConnection {
         request: Request,
     ) -> Result<PendingRequest, DispatchError> {
         let (reply_to, response) = oneshot::channel();
-        let mut sent = PendingRequest {
+        let mut pending = PendingRequest {
             response,
             is_lost: false,
             channel: None,
@@ -244,58 +246,59 @@ impl NodeConnection {
             activity: None,
             stats: self.stats.clone(),
         };
-        let kind = RpcKind::of(&request);
+        let kind = RpcKind::for_request(&request);
         match &self.channel {
             Channel::InProcess(cluster, node) => cluster
                 .submit(*node, header, request, reply_to)
                 .map_err(DispatchError::retryable)?,
-            Channel::Connection(connected) => {
-                let id = connected.next_id.fetch_add(1, Ordering::Relaxed);
-                match &mut *connected.waiting.lock().expect("mutex poisoned") {
-                    Some(_) if connected.is_stopping.load(Ordering::Relaxed) => {
+            Channel::Connection(quic) => {
+                let id = quic.next_id.fetch_add(1, Ordering::Relaxed);
+                match &mut *quic.waiting.lock().expect("mutex poisoned") {
+                    Some(_) if quic.is_stopping.load(Ordering::Relaxed) => {
                         return Err(DispatchError::retryable("node is shutting down"));
                     }
                     Some(waiting) => waiting.insert(id, reply_to),
                     None => return Err(SendError::Closed.into()),
                 };
-                // From here on, dropping `sent` removes the entry from the table again.
-                let (sender, waiting) = (connected.sender.clone(), connected.waiting.clone());
-                sent.channel = Some((sender, waiting, id));
-                sent.activity = connected.activity.record(&request);
+                // From here on, dropping `pending` removes this entry from the table.
+                let sender = quic.sender.clone();
+                let waiting = quic.waiting.clone();
+                pending.channel = Some((sender, waiting, id));
+                pending.activity = quic.activity.record(&request);
                 let frame = Message::Request(RequestId(id), header, request).encode();
-                if let Err(why) = Message::check_request(&frame) {
-                    // A node would close the connection.
-                    let rejection = Rejection::InvalidArgument(format!("{why}; split the request"));
-                    connected.complete(id, Response::Rejected(rejection));
-                    return Ok(sent);
+                if let Err(error) = Message::check_request(&frame) {
+                    // Reject the request locally, because a node would close the connection.
+                    let rejection =
+                        Rejection::InvalidArgument(format!("{error}; split the request"));
+                    quic.complete(id, Response::Rejected(rejection));
+                    return Ok(pending);
                 }
-                match connected.sender.send(frame) {
+                match quic.sender.send(frame) {
                     Ok(()) => {}
-                    // The request is too large for every node, so this rejection is the response.
-                    // Another node would not help.
+                    // The request is too large for any node, so reject it instead of failing over.
                     Err(SendError::TooLarge { length, max }) => {
                         let rejection = Rejection::TooLarge {
                             size: length as u64,
                             limit: value_bytes_max(max) as u64,
                         };
-                        connected.complete(id, Response::Rejected(rejection));
+                        quic.complete(id, Response::Rejected(rejection));
                     }
                     Err(error) => return Err(error.into()),
                 }
             }
         }
         let now = Instant::now();
-        sent.timed = kind.map(|kind| (kind, now));
+        pending.timed = kind.map(|kind| (kind, now));
         if let Some(kind) = kind {
-            self.stats.asked(kind, now);
+            self.stats.record_request(kind, now);
         }
-        Ok(sent)
+        Ok(pending)
     }
 }
 
 /// Dispatches responses to waiting tasks until the connection closes. If the node is shutting down,
-/// closes the connection after the last response. The node waits for this.
-async fn read(
+/// closes the connection after the last response, which the node waits for.
+async fn read_responses(
     mut receiver: Receiver,
     sender: Sender,
     waiting: PendingResponses,
@@ -306,9 +309,10 @@ async fn read(
     while let Some(frames) = receiver.recv().await {
         stats.record_activity(Instant::now());
         for frame in frames {
-            let message = Message::decode(&frame);
-            let message = message.or_else(|error| Message::failure(&frame, &error).ok_or(error));
-            let says_stopping = matches!(&message, Ok(message) if *message == Message::STOPPING);
+            let message = Message::decode(&frame)
+                .or_else(|error| Message::failure(&frame, &error).ok_or(error));
+            let announces_shutdown =
+                matches!(&message, Ok(message) if *message == Message::STOPPING);
             let Ok(Message::Response(RequestId(id), response)) = message else {
                 sender.close("unexpected message: expected a response");
                 break;
@@ -318,7 +322,7 @@ async fn read(
             }
             let mut waiting = waiting.lock().expect("mutex poisoned");
             let reply_to = waiting.as_mut().and_then(|waiting| waiting.remove(&id));
-            if says_stopping {
+            if announces_shutdown {
                 is_stopping.store(true, Ordering::Relaxed);
             }
             let is_idle = waiting.as_ref().is_some_and(HashMap::is_empty);
@@ -327,12 +331,12 @@ async fn read(
                 sender.close("node is shutting down");
             }
             if let Some(reply_to) = reply_to {
-                // The task may have stopped waiting just now.
+                // The caller may have just cancelled the request.
                 let _ = reply_to.send(response);
             }
         }
     }
-    // This drops the senders, so that the remaining tasks learn that no response will come.
+    // Dropping the senders notifies the remaining tasks that no response will arrive.
     *waiting.lock().expect("mutex poisoned") = None;
 }
 
@@ -344,16 +348,16 @@ struct State {
     failed: Option<(Instant, Instant, DispatchError)>,
 }
 
-/// The connection to one node, open or not.
+/// Manages the connection to one node, and redials it on demand.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) name: String,
     id: u64,
     address: String,
-    /// The newest layout with this node. It has the addresses at which the node may be instead.
+    /// The newest layout that contains this node, used to look up alternative addresses for it.
     layout: Mutex<Arc<Layout>>,
     state: Mutex<State>,
-    /// Locked while a task dials, so that many requests open one connection.
+    /// Held while dialling, so that concurrent requests share one connection attempt.
     dialling: tokio::sync::Mutex<()>,
 }
 
@@ -382,29 +386,36 @@ impl Link {
         self.state.lock().expect("mutex poisoned")
     }
 
-    /// Stores a connection. If another one is already open, that one stays, because requests may be
-    /// using it. Returns the one that is stored.
-    pub(crate) fn opened(&self, open: Arc<NodeConnection>) -> Arc<NodeConnection> {
+    /// Stores a new connection, and returns the one now in use. An existing open connection takes
+    /// precedence, because requests may be in flight on it.
+    pub(crate) fn store_connection(&self, connection: Arc<NodeConnection>) -> Arc<NodeConnection> {
         let mut state = self.state();
-        if let Some(open) = state.open.as_ref().filter(|open| open.is_open()) {
-            return open.clone();
+        if let Some(existing) = state.open.as_ref().filter(|existing| existing.is_open()) {
+            return existing.clone();
         }
         *state = State {
-            open: Some(open.clone()),
+            open: Some(connection.clone()),
             ..State::default()
         };
-        open
+        connection
     }
 
-    /// The open connection, if there is one.
-    pub(crate) fn current(&self) -> Option<Arc<NodeConnection>> {
-        self.state().open.clone().filter(|open| open.is_open())
+    /// Returns the open connection, if there is one.
+    pub(crate) fn open_connection(&self) -> Option<Arc<NodeConnection>> {
+        self.state()
+            .open
+            .clone()
+            .filter(|connection| connection.is_open())
     }
 
     pub(crate) fn status(&self) -> LinkStatus {
         let state = self.state();
-        if let Some(open) = state.open.as_ref().filter(|open| open.is_open()) {
-            return if open.stats.is_unhealthy(Instant::now()) {
+        if let Some(connection) = state
+            .open
+            .as_ref()
+            .filter(|connection| connection.is_open())
+        {
+            return if connection.stats.is_unhealthy(Instant::now()) {
                 LinkStatus::Unresponsive
             } else {
                 LinkStatus::Open
@@ -416,18 +427,18 @@ impl Link {
         }
     }
 
-    /// The open connection, if there is one and the node is responsive.
-    pub(crate) fn healthy(&self) -> Option<Arc<NodeConnection>> {
-        self.current()
-            .filter(|open| !open.stats.is_unhealthy(Instant::now()))
+    /// Returns the open connection, if there is one and the node is responsive.
+    pub(crate) fn healthy_connection(&self) -> Option<Arc<NodeConnection>> {
+        self.open_connection()
+            .filter(|connection| !connection.stats.is_unhealthy(Instant::now()))
     }
 
     pub(crate) fn is_being_dialled(&self) -> bool {
         self.dialling.try_lock().is_err()
     }
 
-    /// Returns the open connection, and dials if there is none. Dialling continues if the caller
-    /// stops waiting, so that the next request can use the result.
+    /// Returns the open connection, dialling first if there is none. The dial continues if the
+    /// caller is cancelled, so that the next request can use its result.
     ///
     /// # Errors
     /// The reason why there is no connection.
@@ -435,10 +446,11 @@ impl Link {
         self: &Arc<Self>,
         transport: &Transport,
     ) -> Result<Arc<NodeConnection>, DispatchError> {
-        if let Some(open) = self.current() {
-            return Ok(open);
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
         }
-        let (link, transport) = (self.clone(), transport.clone());
+        let link = self.clone();
+        let transport = transport.clone();
         let dialling = tokio::spawn(async move { link.dial_once(&transport).await });
         dialling
             .await
@@ -448,22 +460,23 @@ impl Link {
     async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, DispatchError> {
         let requested_at = Instant::now();
         let _guard = self.dialling.lock().await;
-        if let Some(open) = self.current() {
-            return Ok(open);
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
         }
-        // Another task has dialled in the meantime. Its failure counts for this one, too.
-        if let Some((at, _, reason)) = &self.state().failed
-            && *at >= requested_at
+        // If another task's dial failed while this one waited for the lock, share that failure.
+        if let Some((failed_at, _, reason)) = &self.state().failed
+            && *failed_at >= requested_at
         {
             return Err(reason.clone());
         }
         match self.dial(transport).await {
-            Ok(open) => Ok(self.opened(open)),
+            Ok(connection) => Ok(self.store_connection(connection)),
             Err(reason) => {
                 let now = Instant::now();
                 let mut state = self.state();
-                let pause = BACKOFF.next(&mut state.failures);
-                let pause = pause.mul_f64(rand::rng().random_range(0.5..=1.0));
+                let pause = BACKOFF
+                    .next(&mut state.failures)
+                    .mul_f64(rand::rng().random_range(0.5..=1.0));
                 state.failed = Some((now, now + pause, reason.clone()));
                 Err(reason)
             }
@@ -475,11 +488,10 @@ impl Link {
             Transport::Quic(endpoint) => endpoint,
             Transport::InProcess(cluster) => {
                 let node = NodeId(self.id);
-                let is_running = cluster.is_running(node);
-                let open = || NodeConnection::in_process(cluster.clone(), node);
-                return is_running
-                    .then(open)
-                    .ok_or_else(|| DispatchError::retryable("node is stopped"));
+                if !cluster.is_running(node) {
+                    return Err(DispatchError::retryable("node is stopped"));
+                }
+                return Ok(NodeConnection::in_process(cluster.clone(), node));
             }
         };
         let layout = Arc::clone(&self.layout.lock().expect("mutex poisoned"));

@@ -17,7 +17,7 @@ use crate::bucket::Bucket;
 use crate::entry::Entry;
 use crate::error::Error;
 use crate::options::read_options;
-use crate::requests::{BoxFuture, RequestBuilder, unexpected};
+use crate::requests::{BoxFuture, RequestBuilder, unexpected_response};
 use crate::stream::{SyncFuture, stream_methods};
 
 /// The retry policy per page. The attempts span a few seconds, which is enough for the cluster to
@@ -68,7 +68,7 @@ impl Bucket {
     /// ```
     #[doc(alias("scan", "query"))]
     pub fn range(&self) -> Range<Entry> {
-        let mut range = Range::new(self, Arc::new(entry));
+        let mut range = Range::new(self, Arc::new(decode_entry));
         range.builder.request.values = true;
         range
     }
@@ -105,20 +105,20 @@ type Decoder<T> = Arc<dyn Fn(String, Option<KeyContent>) -> Result<T, Error> + S
 #[derive(Clone, Default)]
 struct Cursor {
     page: VecDeque<(String, Option<KeyContent>)>,
-    /// How many keys may follow those in `page`.
+    /// How many more keys the scan may return after those in `page`.
     keys_left: u64,
     /// How many options were set at the first poll.
     options_at_start: Option<usize>,
     has_failed: bool,
 }
 
-fn entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error> {
+fn decode_entry(key: String, content: Option<KeyContent>) -> Result<Entry, Error> {
     let content = content.ok_or_else(|| Error::UnexpectedResponse {
         node: "the node".to_owned(),
         what: format!("without the value of '{key}'"),
         write: false,
-    });
-    Entry::new(key, content?)
+    })?;
+    Entry::new(key, content)
 }
 
 impl Range<Entry> {
@@ -172,7 +172,7 @@ impl<T> Range<T> {
             builder: self.builder,
             cursor: self.cursor,
             decode: Arc::new(move |key, content| {
-                let entry = entry(key, content)?;
+                let entry = decode_entry(key, content)?;
                 decode(&entry).map(|value| (entry.key, value))
             }),
             pending: self.pending,
@@ -264,8 +264,10 @@ impl<T> Range<T> {
         self.validate()?;
         let cursor = &mut self.cursor;
         while cursor.page.is_empty() && cursor.keys_left > 0 {
-            let fetch = || SyncFuture::new(fetch_page(self.builder.clone(), cursor.keys_left));
-            let result = ready!(self.pending.get_or_insert_with(fetch).poll(cx));
+            let fetch = self.pending.get_or_insert_with(|| {
+                SyncFuture::new(fetch_page(self.builder.clone(), cursor.keys_left))
+            });
+            let result = ready!(fetch.poll(cx));
             self.pending = None;
             let listing = result?;
             let mut contents = listing.contents.into_iter();
@@ -288,11 +290,12 @@ async fn fetch_page(
 ) -> Result<Listing, Error> {
     let keys_left = u32::try_from(keys_left).unwrap_or(u32::MAX);
     builder.request.limit = builder.request.limit.min(keys_left);
-    let (started, mut retries) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut retries = 0;
     loop {
         match builder.clone().send(Request::List).await.result {
             Ok(Response::Listed(listing)) => return Ok(listing),
-            Ok(other) => return Err(unexpected(&other, false)),
+            Ok(other) => return Err(unexpected_response(&other, false)),
             Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
                 if started.elapsed() >= LOG_AFTER {
                     tracing::warn!("listing failed, retrying: {error}");

@@ -1,7 +1,7 @@
 //! Dead peer detection on demand, as in RFC 3706.
 //!
-//! Each ping costs the node CPU time, so only an active connection is pinged often. It detects a
-//! dead node within one second, and an idle connection within five.
+//! Pings cost the node CPU time, so only active connections are pinged frequently. A dead node is
+//! detected within one second on an active connection, and within five on an idle one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -15,18 +15,18 @@ use quorate_transport::{Sender, Timers};
 const TICK: Duration = Timers::LAN.keep_alive;
 /// An idle connection is pinged after this much silence. Long polls return earlier.
 const IDLE_PING_INTERVAL: Duration = Duration::from_secs(4);
-/// How long a connection stays active after a write. If the next write went to a dead node, its
-/// outcome would be unknown. Other requests can be retried.
+/// How long a connection counts as active after a write. A further write to a dead node would have
+/// an unknown outcome, whereas other requests can be retried.
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(60);
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
 const ROUND_TRIPS_MAX: u32 = 3;
-/// Only the polls of lock waiters wait longer than this.
+/// The longest wait of a watch's long poll. Only lock waiters poll for longer.
 const WATCH_POLL_WAIT_MS: u32 = 1_000;
 
 /// A node closes the connection of a client that has been silent for this long.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The requests that make a connection active.
+/// Tracks the pending requests and recent writes that make a connection active.
 #[derive(Debug, Default)]
 pub(crate) struct RequestActivity {
     pending: AtomicUsize,
@@ -39,8 +39,8 @@ pub(crate) struct RequestActivity {
 pub(crate) struct ActivityGuard(Arc<RequestActivity>);
 
 impl RequestActivity {
-    /// Records a request. A lock waiter retries all its requests, so they leave the connection
-    /// idle afterwards. Its long polls do not make the connection active at all, and return `None`.
+    /// Records a request. A lock waiter's requests are all retryable, so they keep the connection
+    /// active only while in flight. Its long polls do not count as activity, and return `None`.
     pub(crate) fn record(self: &Arc<Self>, request: &Request) -> Option<ActivityGuard> {
         let is_retried = match request {
             Request::Notify(NotifyRequest {
@@ -93,14 +93,15 @@ struct FailureDetector {
     packets: u64,
     /// The time since the last received packet.
     silence: Duration,
-    /// The time since the first ping in this silence.
+    /// The time since the first unacknowledged ping.
     unacknowledged: Duration,
-    /// The rest of [`ACTIVE_AFTER_WRITE`].
+    /// The remainder of the [`ACTIVE_AFTER_WRITE`] period.
     active_for: Duration,
 }
 
 impl FailureDetector {
-    /// `packets` is the number of packets that the connection has received.
+    /// Advances the detector by one [`TICK`]. `packets` is the connection's total count of received
+    /// packets.
     fn tick(&mut self, activity: &RequestActivity, packets: u64, rtt: Duration) -> KeepaliveAction {
         self.silence += TICK;
         self.active_for = self.active_for.saturating_sub(TICK);
@@ -109,7 +110,8 @@ impl FailureDetector {
         }
         if packets > self.packets {
             self.packets = packets;
-            (self.silence, self.unacknowledged) = (Duration::ZERO, Duration::ZERO);
+            self.silence = Duration::ZERO;
+            self.unacknowledged = Duration::ZERO;
         }
         if self.unacknowledged >= Timers::LAN.max_idle.max(rtt * ROUND_TRIPS_MAX) {
             return KeepaliveAction::Close;
@@ -129,15 +131,16 @@ mod tests {
 
     use super::*;
 
-    fn after(action: Action) -> Arc<RequestActivity> {
+    fn activity_after(action: Action) -> Arc<RequestActivity> {
         let activity = Arc::<RequestActivity>::default();
         activity.record(&Request::Write(Write::one(KeyWrite::new("b", "k", action))));
         activity
     }
 
-    /// The pings in each of two minutes, to a node that acknowledges them.
+    /// Counts the pings to a responsive node in each of two consecutive minutes.
     fn pings_per_minute(activity: &RequestActivity) -> [u64; 2] {
-        let (mut detector, mut packets) = (FailureDetector::default(), 0);
+        let mut detector = FailureDetector::default();
+        let mut packets = 0;
         [(); 2].map(|()| {
             let before = packets;
             for _ in 0..300 {
@@ -166,13 +169,14 @@ mod tests {
             client,
             waits: true,
         });
-        assert_eq!(pings_per_minute(&after(wait)), [14, 14]);
-        assert_eq!(pings_per_minute(&after(Action::Delete)), [300, 14]);
+        assert_eq!(pings_per_minute(&activity_after(wait)), [14, 14]);
+        assert_eq!(pings_per_minute(&activity_after(Action::Delete)), [300, 14]);
     }
 
     #[test]
     fn a_pending_request_detects_a_dead_node_within_a_second() {
-        let (activity, second) = (Arc::<RequestActivity>::default(), Duration::from_secs(1));
+        let activity = Arc::<RequestActivity>::default();
+        let second = Duration::from_secs(1);
         assert!(detection_time(&activity, Duration::ZERO) <= 5 * second);
         let _pending = activity.record(&Request::Describe);
         assert_eq!(detection_time(&activity, Duration::ZERO), second);

@@ -1,9 +1,8 @@
 //! Discovery of the local `quorate dev` cluster through a lock file.
 //!
-//! `dev` writes a small file to a path that every program of the same user knows. It holds a lock
-//! on the file while it runs. The lock shows that the cluster is running, because the operating
-//! system releases it when the process ends for any reason. A process id in the file would not be
-//! enough: after a crash, another process may have the same id.
+//! `quorate dev` writes a small file to a well-known per-user path, and locks it while it runs. The
+//! lock proves that the cluster is running, because the operating system releases it however the
+//! process exits. A process id alone would not, because it can be reused after a crash.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -12,17 +11,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The contents of the file.
+/// The contents of the lock file.
 #[derive(Serialize, Deserialize, Debug, PartialEq, Eq)]
 pub struct LocalCluster {
-    /// The process id, as information for people. Only the lock shows whether the cluster is
-    /// running.
+    /// The process id, for information only. The lock determines whether the cluster is running.
     pub pid: u32,
-    /// The client.toml of the cluster.
+    /// The path of the cluster's client.toml.
     pub client_config: PathBuf,
 }
 
-/// The file of a running cluster. Dropping this value empties the file.
+/// A guard for a running cluster's lock file. Dropping it empties the file.
 #[derive(Debug)]
 pub struct LocalClusterFile {
     path: PathBuf,
@@ -30,24 +28,27 @@ pub struct LocalClusterFile {
     _file: File,
 }
 
-/// The path of the file: `$XDG_STATE_HOME/quorate/dev.json`, or `~/.local/state/quorate/dev.json`.
-/// `None` for a user without a home directory.
+/// Returns the path of the lock file: `$XDG_STATE_HOME/quorate/dev.json`, or
+/// `~/.local/state/quorate/dev.json`. Returns `None` if the user has no home directory.
 #[must_use]
 pub fn path() -> Option<PathBuf> {
-    let absolute = |name| {
-        let path = PathBuf::from(std::env::var_os(name)?);
-        path.is_absolute().then_some(path)
+    let state_dir = match absolute_path_from_env("XDG_STATE_HOME") {
+        Some(dir) => dir,
+        None => absolute_path_from_env("HOME")?.join(".local/state"),
     };
-    let state =
-        absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")))?;
-    Some(state.join("quorate/dev.json"))
+    Some(state_dir.join("quorate/dev.json"))
 }
 
-/// How often a new cluster tries to lock the file, and the pause after each attempt.
+fn absolute_path_from_env(name: &str) -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os(name)?);
+    path.is_absolute().then_some(path)
+}
+
+/// How many times a starting cluster retries locking the file, and the pause between attempts.
 const LOCK_ATTEMPTS: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Writes the file. Returns `None` if it belongs to another running cluster.
+/// Locks and writes the file. Returns `None` if another running cluster holds the lock.
 ///
 /// # Errors
 ///
@@ -56,15 +57,13 @@ pub fn publish(path: &Path, local_cluster: &LocalCluster) -> io::Result<Option<L
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    // Do not truncate the file when opening it. It may belong to another cluster until the lock is
-    // held.
-    let mut options = OpenOptions::new();
-    let mut file = options
+    // Do not truncate before the lock is held, because the file may belong to another cluster.
+    let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .open(path)?;
-    // A program that looks for a cluster holds the lock for a moment.
+    // Retry, because a client that is checking for a cluster holds the lock briefly.
     let mut attempts = 0..LOCK_ATTEMPTS;
     while file.try_lock().is_err() {
         if attempts.next().is_none() {
@@ -82,20 +81,20 @@ pub fn publish(path: &Path, local_cluster: &LocalCluster) -> io::Result<Option<L
 }
 
 impl Drop for LocalClusterFile {
-    /// Empties the file instead of removing it. A lock belongs to the file, not to its name: if the
-    /// file was removed, one process could lock the old file while another creates a new one.
+    /// Empties the file instead of removing it. Locks apply to files rather than paths, so after a
+    /// removal one process could lock the old file while another creates a new one.
     fn drop(&mut self) {
         let _ = fs::write(&self.path, b"");
     }
 }
 
-/// The client.toml of the cluster that this user runs with `quorate dev`, if there is one.
+/// Returns the client.toml path of the current user's `quorate dev` cluster, if one is running.
 #[must_use]
 pub fn client_config() -> Option<PathBuf> {
     Some(find(&path()?)?.client_config)
 }
 
-/// The running cluster, if there is one.
+/// Reads the lock file. Returns `None` unless the cluster that wrote it is still running.
 fn find(path: &Path) -> Option<LocalCluster> {
     let mut file = File::open(path).ok()?;
     // If the lock is free, the cluster that wrote the file no longer runs.

@@ -1,8 +1,8 @@
 //! Locks with leases and fencing tokens, on a key of a linearizable bucket.
 //!
-//! The key's owner decides who holds the lock (`docs/design/locks.md`). The client repeats its
-//! request until it is granted, and then renews its lease. It counts the lease from before it sent
-//! the last confirmed request, so the lease always ends here first.
+//! The key's write owner decides who holds the lock (`docs/design/locks.md`). The client repeats
+//! its request until it is granted, and then renews its lease. It measures the lease from just
+//! before it sent the last confirmed request, so the lease always expires on the client first.
 
 use std::future::IntoFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,14 +19,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::Bucket;
 use crate::error::Error;
-use crate::requests::{BoxFuture, duplicate_option, unexpected};
+use crate::requests::{BoxFuture, duplicate_option, unexpected_response};
 
-/// The holder uses this part of its lease. The rest is a margin for clock drift and late timers.
+/// The fraction of the lease that the holder relies on. The rest is a margin for clock drift and
+/// late timers.
 const USABLE: f64 = 0.9;
-/// The holder renews after a quarter of its lease. This fraction is then still usable.
+/// The remaining usable fraction at which the holder renews: after a quarter of the lease.
 const RENEW_BELOW: f64 = USABLE - 0.25;
 
-/// How often the holder reads its clocks. Timers do not count the time of a system suspend.
+/// How often the holder checks its clocks, because timers do not advance during a system suspend.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(100);
 /// The mean pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -143,35 +144,37 @@ impl LockRequest {
             let reason = "locks do not support sessions; use a client without a session".to_owned();
             return Err(Error::InvalidRequest { reason });
         }
-        let claim = LockContender {
+        let contender = LockContender {
             bucket: self.bucket,
             key: self.key,
             id: format!("{:032x}", rand::random::<u128>()),
             lease: self.lease.unwrap_or(Lock::LEASE_DEFAULT),
         };
-        let patience = self.timeout.unwrap_or(Duration::MAX);
+        let max_wait = self.timeout.unwrap_or(Duration::MAX);
         let operation = LockOperation::Acquire {
             client: LockClient {
-                id: claim.id.clone(),
+                id: contender.id.clone(),
                 name: self.name.unwrap_or_else(default_name),
-                lease_ms: claim.lease.as_millis().try_into().unwrap_or(u32::MAX),
+                lease_ms: contender.lease.as_millis().try_into().unwrap_or(u32::MAX),
             },
-            waits: !patience.is_zero(),
+            waits: !max_wait.is_zero(),
         };
         operation
             .validate()
             .map_err(|reason| Error::InvalidRequest { reason })?;
-        let mut guard = ReleaseOnDrop(Some(claim.clone()));
-        let result = claim.acquire(&operation, patience).await;
+        let mut guard = ReleaseOnDrop(Some(contender.clone()));
+        let result = contender.acquire(&operation, max_wait).await;
         if result
             .as_ref()
-            .is_err_and(|error| !patience.is_zero() || error.is_outcome_unknown())
+            .is_err_and(|error| !max_wait.is_zero() || error.is_outcome_unknown())
         {
-            // Leaves the queue. If this fails, other clients wait for one lease.
-            let _ = claim.send(LockOperation::Release(claim.id.clone())).await;
+            // Leave the wait queue. If this fails, other clients wait for one lease.
+            let _ = contender
+                .send(LockOperation::Release(contender.id.clone()))
+                .await;
         }
         guard.0 = None;
-        Ok(Lock::hold(claim, result?))
+        Ok(Lock::start_renewing(contender, result?))
     }
 }
 
@@ -193,7 +196,7 @@ impl IntoFuture for LockRequest {
 pub struct Lock {
     token: u64,
     lease: Arc<Lease>,
-    /// The task releases the lock when this is dropped.
+    /// Dropping this makes the background task release the lock.
     guard: oneshot::Sender<()>,
     task: JoinHandle<Result<(), Error>>,
 }
@@ -202,9 +205,9 @@ impl Lock {
     /// The default lease duration.
     pub const LEASE_DEFAULT: Duration = Duration::from_millis(LOCK_LEASE_MS_DEFAULT as u64);
 
-    fn hold(claim: LockContender, grant: Grant) -> Lock {
+    fn start_renewing(contender: LockContender, grant: Grant) -> Lock {
         let lease = Arc::new(Lease {
-            usable: claim.lease.mul_f64(USABLE),
+            usable: contender.lease.mul_f64(USABLE),
             start: Mutex::new(Some(grant.requested_at)),
         });
         let (guard, mut dropped) = oneshot::channel::<()>();
@@ -212,13 +215,14 @@ impl Lock {
         let task = tokio::spawn(async move {
             let is_lost = tokio::select! {
                 _ = &mut dropped => false,
-                () = claim.keep_renewing(&renewed) => true,
+                () = contender.keep_renewing(&renewed) => true,
             };
             if is_lost {
-                // The program may still be stopping its work, so others must not start early.
+                // The application may still be stopping its work, so do not release the lock until
+                // it drops the guard.
                 let _ = dropped.await;
             }
-            claim.release().await
+            contender.release().await
         });
         Lock {
             token: grant.token,
@@ -269,7 +273,7 @@ impl Lock {
     /// Like [`lost`](Lock::lost), but resolves `notice` earlier, for work that needs time to stop.
     /// `notice` should be at most a third of the lease, so that renewals have time to succeed.
     pub async fn expires_within(&self, notice: Duration) {
-        self.lease.falls_to(notice).await;
+        self.lease.wait_until_remaining(notice).await;
     }
 
     /// Releases the lock. A later holder is not affected.
@@ -281,9 +285,9 @@ impl Lock {
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         drop(self.guard);
-        self.task.await.unwrap_or_else(|ended| {
+        self.task.await.unwrap_or_else(|error| {
             Err(Error::Unreachable {
-                tried: vec![ended.to_string()],
+                tried: vec![error.to_string()],
                 revocation: None,
                 is_retryable: false,
             })
@@ -298,7 +302,7 @@ struct Grant {
     requested_at: DualClockInstant,
 }
 
-/// The requests of one client for a lock.
+/// One client's claim on a lock. It sends the acquire, renew and release requests.
 #[derive(Clone)]
 struct LockContender {
     bucket: Bucket,
@@ -308,33 +312,33 @@ struct LockContender {
 }
 
 impl LockContender {
-    /// Short enough that a renewal gets another attempt if a node hangs.
+    /// Returns a timeout short enough that a renewal gets another attempt if a node hangs.
     fn request_timeout(&self) -> Duration {
         (self.lease / 4).clamp(Duration::from_secs(1), Duration::from_secs(5))
     }
 
     async fn send(&self, operation: LockOperation) -> Result<LockOutcome, Error> {
         let write = KeyWrite::new(&*self.bucket.name, &self.key, Action::Lock(operation));
-        let (request, limit) = (Request::Write(Write::one(write)), self.request_timeout());
-        match self
+        let request = Request::Write(Write::one(write));
+        let output = self
             .bucket
             .client
-            .call_explained(request, limit)
-            .await
-            .result?
-        {
+            .call_explained(request, self.request_timeout())
+            .await;
+        match output.result? {
             Response::Lock(outcome) => Ok(outcome),
-            other => Err(unexpected(&other, true)),
+            other => Err(unexpected_response(&other, true)),
         }
     }
 
-    /// Repeats the request until it is granted, or until an attempt fails after `patience`.
-    async fn acquire(&self, operation: &LockOperation, patience: Duration) -> Result<Grant, Error> {
-        let (began, mut watch) = (Instant::now(), None);
+    /// Repeats the request until it is granted, or until an attempt fails after `max_wait`.
+    async fn acquire(&self, operation: &LockOperation, max_wait: Duration) -> Result<Grant, Error> {
+        let began = Instant::now();
+        let mut watch = None;
         loop {
             let requested_at = DualClockInstant::now();
             let outcome = self.send(operation.clone()).await;
-            let left = patience.saturating_sub(began.elapsed());
+            let time_left = max_wait.saturating_sub(began.elapsed());
             let error = match outcome {
                 Ok(LockOutcome::Acquired { token }) if requested_at.elapsed() < self.lease / 2 => {
                     return Ok(Grant {
@@ -347,7 +351,7 @@ impl LockContender {
                     after: self.lease / 2,
                     write: true,
                 },
-                Ok(LockOutcome::Busy(busy)) if left.is_zero() => Error::Locked {
+                Ok(LockOutcome::Busy(busy)) if time_left.is_zero() => Error::Locked {
                     key: self.key.clone(),
                     holder: busy.holder,
                 },
@@ -359,20 +363,20 @@ impl LockContender {
                             .lock_watches()
                             .watch(&self.bucket.name, target, || ())
                     });
-                    let _ = timeout(left, watch.wait_for_lock(&self.id, &busy)).await;
+                    let _ = timeout(time_left, watch.wait_for_lock(&self.id, &busy)).await;
                     continue;
                 }
-                Ok(other) => unexpected(&Response::Lock(other), true),
+                Ok(other) => unexpected_response(&Response::Lock(other), true),
                 Err(error) => error,
             };
-            if left.is_zero() || !error.is_retryable() {
+            if time_left.is_zero() || !error.is_retryable() {
                 return Err(error);
             }
-            pause().await;
+            sleep_before_retry().await;
         }
     }
 
-    /// Sends a renewal or a release. Returns whether the lock still had this client.
+    /// Sends a renewal or a release. Returns whether this client still held the lock.
     async fn send_as_holder(&self, operation: LockOperation) -> Result<bool, Error> {
         match self.send(operation).await {
             // The key was overwritten, or the bucket was dropped.
@@ -388,10 +392,12 @@ impl LockContender {
         }
     }
 
-    /// Returns when the lease is lost.
+    /// Renews the lease periodically, and returns once it is lost.
     async fn keep_renewing(&self, lease: &Lease) {
         loop {
-            lease.falls_to(self.lease.mul_f64(RENEW_BELOW)).await;
+            lease
+                .wait_until_remaining(self.lease.mul_f64(RENEW_BELOW))
+                .await;
             if lease.remaining().is_zero() {
                 return;
             }
@@ -404,7 +410,7 @@ impl LockContender {
                 Ok(false) => lease.end(),
                 Err(error) => {
                     tracing::debug!(key = %self.key, %error, "failed to renew lock lease");
-                    pause().await;
+                    sleep_before_retry().await;
                 }
             }
         }
@@ -426,7 +432,7 @@ impl LockContender {
                 }
                 Err(error) if error.is_retryable() && began.elapsed() < RELEASE_TIMEOUT => {
                     may_have_released |= error.is_outcome_unknown();
-                    pause().await;
+                    sleep_before_retry().await;
                 }
                 Err(error) => return Err(error),
             }
@@ -434,13 +440,15 @@ impl LockContender {
     }
 }
 
-/// Leaves the queue in the background if an acquisition is cancelled.
+/// Leaves the lock's wait queue in the background if an acquisition is cancelled.
 struct ReleaseOnDrop(Option<LockContender>);
 
 impl Drop for ReleaseOnDrop {
     fn drop(&mut self) {
-        if let (Some(claim), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move { claim.release().await });
+        if let (Some(contender), Ok(runtime)) =
+            (self.0.take(), tokio::runtime::Handle::try_current())
+        {
+            runtime.spawn(async move { contender.release().await });
         }
     }
 }
@@ -454,7 +462,7 @@ struct Lease {
 }
 
 impl Lease {
-    /// Locks the start, and clears it if the lease has run out.
+    /// Locks the start time, and clears it if the lease has expired.
     fn start(&self) -> MutexGuard<'_, Option<DualClockInstant>> {
         let mut start = self.start.lock().unwrap_or_else(PoisonError::into_inner);
         start.take_if(|start| start.elapsed() >= self.usable);
@@ -467,7 +475,7 @@ impl Lease {
         self.usable.saturating_sub(used)
     }
 
-    /// Does nothing if the lease is lost.
+    /// Restarts the lease from `requested_at`, unless it is already lost.
     fn extend(&self, requested_at: DualClockInstant) {
         let mut start = self.start();
         *start = start.and(Some(requested_at));
@@ -477,10 +485,10 @@ impl Lease {
         *self.start() = None;
     }
 
-    /// Waits until at most `rest` remains.
-    async fn falls_to(&self, rest: Duration) {
+    /// Waits until at most `threshold` remains.
+    async fn wait_until_remaining(&self, threshold: Duration) {
         loop {
-            let wait = self.remaining().saturating_sub(rest);
+            let wait = self.remaining().saturating_sub(threshold);
             if wait.is_zero() {
                 return;
             }
@@ -489,8 +497,8 @@ impl Lease {
     }
 }
 
-/// A point in time by two clocks. The monotonic clock stops during a system suspend, and the wall
-/// clock does not. A step of the wall clock can only shorten a lease.
+/// An instant on both the monotonic clock and the wall clock. The monotonic clock stops during a
+/// system suspend, while the wall clock does not. A wall clock step can only shorten a lease.
 #[derive(Clone, Copy, Debug)]
 struct DualClockInstant {
     monotonic: Instant,
@@ -511,17 +519,16 @@ impl DualClockInstant {
     }
 }
 
-/// The host name and the process id. The standard library has no function for the former.
+/// Returns the default holder name: host name and process id. `std` has no API for the host name.
 fn default_name() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    let host =
-        host.or_else(|_| std::env::var("HOSTNAME").or_else(|_| std::env::var("COMPUTERNAME")));
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .or_else(|_| std::env::var("HOSTNAME").or_else(|_| std::env::var("COMPUTERNAME")));
     let host = host.as_deref().map_or("unknown host", str::trim);
     format!("{host:.64} (pid {})", std::process::id())
 }
 
-/// The jitter keeps clients from retrying in step.
-async fn pause() {
+/// Sleeps before a retry, with jitter so that clients do not retry in lockstep.
+async fn sleep_before_retry() {
     let jitter = 0.5 + rand::random::<f64>();
     sleep(PAUSE.mul_f64(jitter)).await;
 }

@@ -19,12 +19,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_contain_their_time_and_are_unique() {
-        let some: Vec<String> = (0..100).map(|_| generate()).collect();
-        let distinct: std::collections::BTreeSet<&String> = some.iter().collect();
-        assert_eq!(distinct.len(), some.len());
+    fn ids_are_unique_and_contain_their_creation_time() {
+        let ids: Vec<String> = (0..100).map(|_| generate()).collect();
+        let distinct: std::collections::BTreeSet<&String> = ids.iter().collect();
+        assert_eq!(distinct.len(), ids.len());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let made = OpId::of(&some[99]).unwrap().made_ms().unwrap();
-        assert!((now.as_millis() as u64).abs_diff(made) < 60_000);
+        let created_ms = OpId::of(&ids[99]).unwrap().made_ms().unwrap();
+        assert!((now.as_millis() as u64).abs_diff(created_ms) < 60_000);
     }
 }

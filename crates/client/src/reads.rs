@@ -17,7 +17,7 @@ use crate::entry::{CrdtValue, Entry, FOUND_CRDT, FOUND_OBJECT, decode_error};
 use crate::error::Error;
 use crate::explain::ExplainOutput;
 use crate::options::get_options;
-use crate::requests::{BoxFuture, RequestBuilder, impl_request, unexpected};
+use crate::requests::{BoxFuture, RequestBuilder, impl_request, unexpected_response};
 use crate::ttl::millis;
 use crate::value::Object;
 
@@ -39,13 +39,13 @@ impl Bucket {
     /// # }
     /// ```
     pub fn get(&self, key: impl Into<String>) -> GetRequest<Option<Object>> {
-        GetRequest::new(self.read(key, ExpectedKind::Object), convert)
+        GetRequest::new(self.read(key, ExpectedKind::Object), convert_entry)
     }
 
     /// Reads a counter, set or map with its context and expiry time. Resolves to `None` if the key
     /// does not exist.
     pub fn get_crdt(&self, key: impl Into<String>) -> GetRequest<Option<CrdtValue>> {
-        GetRequest::new(self.read(key, ExpectedKind::AnyCrdt), convert)
+        GetRequest::new(self.read(key, ExpectedKind::AnyCrdt), convert_entry)
     }
 
     /// Reads a key from a bucket of any kind. Resolves to `None` if it does not exist.
@@ -79,7 +79,9 @@ impl Bucket {
     }
 }
 
-pub(crate) fn convert<T: TryFrom<Entry>>(entry: Option<Entry>) -> Result<Option<T>, T::Error> {
+pub(crate) fn convert_entry<T: TryFrom<Entry>>(
+    entry: Option<Entry>,
+) -> Result<Option<T>, T::Error> {
     entry.map(T::try_from).transpose()
 }
 
@@ -153,7 +155,7 @@ impl GetAllRequest {
             {
                 let mut read = self.builder.clone();
                 read.request.key = key;
-                reads.spawn(GetRequest::new(read, convert::<Object>).into_future());
+                reads.spawn(GetRequest::new(read, convert_entry::<Object>).into_future());
             }
             match reads.join_next().await {
                 Some(Ok(read)) => objects.extend(read?.map(|object| (object.key.clone(), object))),
@@ -206,7 +208,8 @@ impl ExpectedKind {
 
 impl RequestBuilder<KeyRead> {
     pub(crate) async fn send_read(mut self) -> ExplainOutput<Option<Entry>> {
-        let (key, touch) = (self.request.key.clone(), self.request.touch);
+        let key = self.request.key.clone();
+        let touch = self.request.touch;
         if touch.is_some() {
             let deadline = deadline(self.timeout);
             if let Err(error) = Box::pin(self.check_kind()).await {
@@ -220,22 +223,25 @@ impl RequestBuilder<KeyRead> {
             Ok(KeyResponse::Absent | KeyResponse::Written { .. } | KeyResponse::Replies(_)) => {
                 Ok(None)
             }
-            Err(other) => Err(unexpected(&other, touch.is_some())),
+            Err(other) => Err(unexpected_response(&other, touch.is_some())),
         })
     }
 
-    /// Rejects a touch of the wrong kind before it changes the TTL. Fetches the bucket kind unless
-    /// the cached one matches.
+    /// Checks the bucket kind, so that a touch through the wrong API fails before it changes the
+    /// TTL. Fetches the kind unless the cached one matches.
     async fn check_kind(&self) -> Result<(), Error> {
         self.validate()?;
         let KeyRead {
             bucket, key, kind, ..
         } = &self.request;
-        let cache = || {
-            let cache = self.client.shared.bucket_kinds.lock();
-            cache.unwrap_or_else(PoisonError::into_inner)
+        let lock_cache = || {
+            self.client
+                .shared
+                .bucket_kinds
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
         };
-        let cached = cache().get(bucket).copied();
+        let cached = lock_cache().get(bucket).copied();
         if *kind == ExpectedKind::Any || cached.is_some_and(|actual| kind.check(actual).is_ok()) {
             return Ok(());
         }
@@ -245,8 +251,9 @@ impl RequestBuilder<KeyRead> {
         if (description.has_fixed_kind() || description.version > 0)
             && let Ok(actual) = description.kind.parse()
         {
-            cache().insert(description.name, actual);
-            kind.check(actual).map_err(|why| decode_error(key, why))?;
+            lock_cache().insert(description.name, actual);
+            kind.check(actual)
+                .map_err(|reason| decode_error(key, reason))?;
         }
         Ok(())
     }

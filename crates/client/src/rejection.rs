@@ -33,7 +33,7 @@ pub enum RejectionKind {
 }
 
 impl RejectionKind {
-    pub(crate) fn of(reason: &Rejection) -> RejectionKind {
+    pub(crate) fn from_rejection(reason: &Rejection) -> RejectionKind {
         match reason {
             Rejection::ConditionFailed(_) => RejectionKind::ConditionFailed,
             Rejection::Conflict(_) => RejectionKind::Conflict,
@@ -49,7 +49,7 @@ impl RejectionKind {
             | Rejection::InvalidArgument(_)
             | Rejection::BucketMismatch(_)
             | Rejection::ChangeBlocked(_) => RejectionKind::Invalid,
-            // Somebody has to free disk space.
+            // Not transient: an operator has to free disk space.
             Rejection::DiskFull { .. } => RejectionKind::DiskFull,
             Rejection::NoReplicas(_) => RejectionKind::NoReplicas,
             Rejection::SessionNotSatisfied => RejectionKind::SessionNotSatisfied,
@@ -62,17 +62,16 @@ impl RejectionKind {
             | Rejection::HintsFull { .. }
             | Rejection::Recovering(_)
             | Rejection::ReadFailed(_) => RejectionKind::Unavailable,
-            // These concern one node. A little later, other nodes may be back, or the record may be
-            // repaired.
+            // These are local to one node. A later retry may find other nodes recovered, or the
+            // record repaired.
             Rejection::DiskFailed(_) | Rejection::Corrupt(_) | Rejection::ClockSkew(_) => {
                 RejectionKind::Unavailable
             }
         }
     }
 
-    /// Whether the reason may be gone a little later. [`Rejection::may_succeed_elsewhere`] is
-    /// different: it says whether another node may accept the request now. The client has already
-    /// asked the other nodes.
+    /// Returns whether a later retry may succeed. In contrast, [`Rejection::may_succeed_elsewhere`]
+    /// reports whether another node may accept the request now, which the client has already tried.
     pub(crate) fn is_retryable(self) -> bool {
         matches!(
             self,

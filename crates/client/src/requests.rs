@@ -58,14 +58,16 @@ impl<R> RequestBuilder<R> {
         if self.options_set.contains(&option) {
             self.invalidate(duplicate_option(option));
         }
-        if let Some((_, why)) = self.forbidden.iter().find(|(name, _)| *name == option) {
-            self.invalidate(format!("{option} has no effect: {why}; remove the option"));
+        if let Some((_, reason)) = self.forbidden.iter().find(|(name, _)| *name == option) {
+            self.invalidate(format!(
+                "{option} has no effect: {reason}; remove the option"
+            ));
         }
         self.options_set.push(option);
     }
 
-    pub(crate) fn forbid(&mut self, option: &'static str, why: &'static str) {
-        self.forbidden.push((option, why));
+    pub(crate) fn forbid(&mut self, option: &'static str, reason: &'static str) {
+        self.forbidden.push((option, reason));
     }
 
     pub(crate) fn options_set(&self) -> &[&'static str] {
@@ -81,7 +83,7 @@ impl<R> RequestBuilder<R> {
         self.mark_set(option);
         let quorum = value.into_quorum();
         quorum
-            .map_err(|why| self.invalidate(format!("{option}: {why}")))
+            .map_err(|reason| self.invalidate(format!("{option}: {reason}")))
             .ok()
     }
 
@@ -127,18 +129,22 @@ impl RequestBuilder<Write> {
         }
     }
 
-    /// `None` means that the key was absent.
+    /// Sets the causal context. `None` means that the key was absent.
     pub(crate) fn set_context(&mut self, context: Option<Context>) {
         self.mark_set("context");
         self.key().context = Some(context.unwrap_or_default().into());
     }
 
-    pub(crate) fn set_ttl(&mut self, lifetime: ExpirySpec) {
+    pub(crate) fn set_ttl(&mut self, expiry: ExpirySpec) {
         self.mark_set("ttl");
         match &mut self.key().action {
-            Action::Put(new) => new.iter_mut().for_each(|new| new.lifetime = Some(lifetime)),
-            Action::Change(change) => change.lifetime = Some(lifetime),
-            Action::Expire(before) => *before = lifetime,
+            Action::Put(values) => {
+                for value in values {
+                    value.lifetime = Some(expiry);
+                }
+            }
+            Action::Change(change) => change.lifetime = Some(expiry),
+            Action::Expire(current) => *current = expiry,
             Action::Delete | Action::Lock(_) => {}
         }
     }
@@ -154,17 +160,13 @@ impl RequestBuilder<Write> {
     /// Invalidates the write if it would ignore one of its options.
     pub(crate) fn check_options(&mut self) {
         let Write { keys, options } = &self.request;
-        let needs_read = |encoded: &Bytes, has_context| {
-            Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
-        };
-        let reads = || keys.is_empty() || keys.iter().any(|key| key.begins_with_read(needs_read));
         if keys.iter().any(KeyWrite::overrides_context) {
             self.invalidate(
                 "causal context has no effect with if_present; remove one of the options",
             );
         } else if keys.iter().any(has_unused_context) {
             self.invalidate("causal context has no effect on an update without removals");
-        } else if (options.r.is_some() || options.pr.is_some()) && !reads() {
+        } else if (options.r.is_some() || options.pr.is_some()) && is_blind_write(keys) {
             self.invalidate("r and pr have no effect on a blind write; remove the options");
         }
     }
@@ -178,8 +180,11 @@ impl RequestBuilder<Write> {
         };
         let deadline = deadline(self.timeout);
         let first = self.clone().send_once().await;
-        let is_unknown = |error: &Error| error.is_outcome_unknown() && error.is_retryable();
-        if !first.result.as_ref().is_err_and(is_unknown) {
+        let should_retry = first
+            .result
+            .as_ref()
+            .is_err_and(|error| error.is_outcome_unknown() && error.is_retryable());
+        if !should_retry {
             return first;
         }
         self.request = retry;
@@ -206,21 +211,32 @@ impl RequestBuilder<Write> {
 
     async fn send_once(self) -> ExplainOutput<KeyResponse> {
         let output = self.send(Request::Write).await;
-        output.and_then(|response| response.of_key().map_err(|other| unexpected(&other, true)))
+        output.and_then(|response| {
+            response
+                .of_key()
+                .map_err(|other| unexpected_response(&other, true))
+        })
     }
 }
 
-/// Whether a CRDT update has a context that neither its operations nor its condition use.
+/// Returns whether there are keys to write, and none of them is read first.
+fn is_blind_write(keys: &[KeyWrite]) -> bool {
+    let needs_read = |encoded: &Bytes, has_context| {
+        Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
+    };
+    !keys.is_empty() && !keys.iter().any(|key| key.begins_with_read(needs_read))
+}
+
+/// Returns whether a CRDT update has a context that neither its operations nor its condition use.
 fn has_unused_context(key: &KeyWrite) -> bool {
     let Action::Change(change) = &key.action else {
         return false;
     };
-    let ignores_context = |encoded: &Bytes| {
-        Operation::decode(encoded).is_ok_and(|operation| !operation.uses_context())
-    };
     key.context.is_some()
         && !matches!(key.condition, Some(Condition::Unchanged))
-        && change.operations.iter().all(ignores_context)
+        && change.operations.iter().all(|encoded| {
+            Operation::decode(encoded).is_ok_and(|operation| !operation.uses_context())
+        })
 }
 
 pub(crate) fn duplicate_option(option: &str) -> String {
@@ -264,7 +280,7 @@ macro_rules! impl_request {
 
 pub(crate) use impl_request;
 
-pub(crate) fn unexpected(response: &Response, write: bool) -> Error {
+pub(crate) fn unexpected_response(response: &Response, write: bool) -> Error {
     Error::UnexpectedResponse {
         node: "the node".into(),
         what: format!("with message type {}", response.name()),

@@ -4,8 +4,8 @@
 //! also sends the read to a second node of the same region, and takes the first response. `latency`
 //! estimates the expected time, and `budget` limits the number of hedges.
 //!
-//! All attempts here go to one region. If the client leaves that region meanwhile, a request ends
-//! unless it may have an effect, and `failover` starts it again.
+//! All attempts in this module go to one region. If the client fails over meanwhile, a request that
+//! cannot have had an effect is abandoned, and `failover` restarts it in the new region.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -26,15 +26,15 @@ use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, PendingRequest};
 use crate::routing::{LinkStatus, Outcome, RequestProgress};
 
-/// How long the client waits after the request's own timeout. The coordinator responds when that
-/// timeout ends, and its response says more than a timeout of the client.
+/// The grace period after the request timeout. The coordinator responds when that timeout expires,
+/// and its response is more informative than a client-side timeout.
 const SLACK: Duration = Duration::from_millis(500);
 
 /// How often an overdue read checks whether another node is connected by now.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A request without a key, such as a listing, may take any time. After this time, the client
-/// probes whether the region still responds.
+/// When a request without a key, such as a scan, counts as overdue. Its latency is unbounded, so
+/// the client merely probes whether the region still responds.
 const KEYLESS_OVERDUE_AFTER: Duration = Duration::from_millis(500);
 
 /// An in-flight request to one node.
@@ -42,8 +42,8 @@ struct Attempt<'a> {
     node: NodeId,
     link: &'a Link,
     sent: PendingRequest,
-    /// When the response is overdue. The node then counts as silent, and a read is also sent to
-    /// another node. `None` if this has happened and no further check is planned.
+    /// When the response becomes overdue. The region then becomes suspect, and a read is hedged.
+    /// `None` if that time has passed and no further check is scheduled.
     overdue_at: Option<Instant>,
     is_hedge: bool,
 }
@@ -54,7 +54,7 @@ enum HedgeDecision {
     Send(NodeId, Arc<NodeConnection>),
     /// No other node is connected yet. Check again soon.
     CheckLater,
-    /// Continue to wait for the nodes that were asked.
+    /// Keep waiting for the attempts that are in flight.
     KeepWaiting,
 }
 
@@ -70,36 +70,40 @@ impl Client {
         progress: &mut RequestProgress,
     ) -> Result<Response, Error> {
         let shared = &self.shared;
-        let send = |node: NodeId, open: &NodeConnection, is_hedge: bool| {
+        let send = |node: NodeId, connection: &NodeConnection, is_hedge: bool| {
             let now = Instant::now();
             let header = Header {
                 layout_version: view.layout.version(),
-                timeout_ms: millis(deadline.saturating_duration_since(now)),
+                timeout_ms: timeout_millis(deadline.saturating_duration_since(now)),
                 ..header.clone()
             };
             let link = &*view.links[&node];
-            let sent = open.send(header, request.clone());
+            let sent = connection.send(header, request.clone());
             tracing::debug!(node = link.name, sent = sent.is_ok(), "asked");
             sent.map(|sent| Attempt {
                 node,
                 link,
-                overdue_at: Some(now + sent.expected().unwrap_or(KEYLESS_OVERDUE_AFTER)),
+                overdue_at: Some(now + sent.expected_latency().unwrap_or(KEYLESS_OVERDUE_AFTER)),
                 sent,
                 is_hedge,
             })
         };
-        let is_read = RpcKind::of(&request) == Some(RpcKind::Read);
+        let is_read = RpcKind::for_request(&request) == Some(RpcKind::Read);
         let region = progress.region.clone();
         let bytes = request.bytes();
         while let Some(node) = progress.next() {
             let link = &view.links[&node];
-            let Some(connected) = self.connected(view, node, progress, deadline).await else {
+            let Some(connect_result) = self
+                .connect_to_candidate(view, node, progress, deadline)
+                .await
+            else {
                 return Err(progress.timeout_error(timeout, false));
             };
-            let _permit = match &connected {
-                // The frame is larger than the request's data.
-                Ok(open) if bytes > INLINE_MAX / 2 => {
-                    let permit = Box::pin(timeout_at(deadline, open.reserve(bytes))).await;
+            let _permit = match &connect_result {
+                // The threshold is halved because the frame is larger than the request's payload.
+                Ok(connection) if bytes > INLINE_MAX / 2 => {
+                    let permit =
+                        Box::pin(timeout_at(deadline, connection.reserve_bytes(bytes))).await;
                     let Ok(permit) = permit else {
                         return Err(progress.timeout_error(timeout, false));
                     };
@@ -107,62 +111,64 @@ impl Client {
                 }
                 _ => None,
             };
-            if shared.regions().has_left(&region) {
+            if shared.regions().has_failed_over_from(&region) {
                 let reason = DispatchError::retryable("region is down");
                 progress.on_outcome(&link.name, Outcome::NotSent(reason));
                 break;
             }
-            if connected.is_ok() && progress.counts_as_retry && !self.try_spend_retry() {
+            if connect_result.is_ok() && progress.counts_as_retry && !self.try_spend_retry() {
                 break;
             }
-            let mut pending = match connected.and_then(|open| send(node, &open, false)) {
-                Ok(attempt) => vec![attempt],
-                Err(reason) => {
-                    progress.on_outcome(&link.name, Outcome::NotSent(reason));
-                    continue;
-                }
-            };
+            let mut pending =
+                match connect_result.and_then(|connection| send(node, &connection, false)) {
+                    Ok(attempt) => vec![attempt],
+                    Err(reason) => {
+                        progress.on_outcome(&link.name, Outcome::NotSent(reason));
+                        continue;
+                    }
+                };
             while !pending.is_empty() {
                 let overdue_at = pending
                     .iter()
                     .filter_map(|attempt| attempt.overdue_at)
-                    .min();
-                let overdue_at = overdue_at.filter(|time| *time < deadline);
+                    .min()
+                    .filter(|time| *time < deadline);
                 let until = overdue_at.unwrap_or(deadline + SLACK);
                 let may_give_up = !request.is_write() && overdue_at.is_none();
-                let waited = tokio::select! {
+                let wait_result = tokio::select! {
                     biased;
-                    waited = timeout_at(until, first(&mut pending)) => waited,
-                    () = self.left(&region), if may_give_up => {
+                    result = timeout_at(until, first_outcome(&mut pending)) => result,
+                    () = self.wait_for_failover(&region), if may_give_up => {
                         let lost = Outcome::Lost("region is down".to_owned());
                         progress.on_outcome(&pending[0].link.name, lost);
-                        return Err(progress.exhausted());
+                        return Err(progress.exhausted_error());
                     }
                 };
-                let Ok((index, outcome)) = waited else {
+                let Ok((index, outcome)) = wait_result else {
                     if overdue_at.is_none() {
-                        self.update_regions(|regions| regions.silent(pending[0].node));
+                        self.update_regions(|regions| regions.record_no_response(pending[0].node));
                         return Err(progress.timeout_error(timeout, true));
                     }
-                    let is_late = |attempt: &Attempt<'_>| attempt.overdue_at == overdue_at;
                     let index = pending
                         .iter()
-                        .position(is_late)
+                        .position(|attempt| attempt.overdue_at == overdue_at)
                         .expect("at least one attempt is pending");
                     pending[index].overdue_at = None;
                     let late = pending[index].node;
-                    self.update_regions(|regions| regions.silent(late));
+                    self.update_regions(|regions| regions.record_no_response(late));
                     if !is_read {
                         continue;
                     }
-                    match self.hedge(view, progress, late, pending.len()) {
-                        HedgeDecision::Send(node, open) => match send(node, &open, true) {
-                            Ok(hedge) => pending.push(hedge),
-                            Err(reason) => {
-                                let name = &view.links[&node].name;
-                                progress.on_outcome(name, Outcome::NotSent(reason));
+                    match self.decide_hedge(view, progress, late, pending.len()) {
+                        HedgeDecision::Send(node, connection) => {
+                            match send(node, &connection, true) {
+                                Ok(hedge) => pending.push(hedge),
+                                Err(reason) => {
+                                    let name = &view.links[&node].name;
+                                    progress.on_outcome(name, Outcome::NotSent(reason));
+                                }
                             }
-                        },
+                        }
                         HedgeDecision::CheckLater => {
                             let next_check = Instant::now() + CONNECT_CHECK_INTERVAL;
                             pending[index].overdue_at = Some(next_check);
@@ -173,14 +179,13 @@ impl Client {
                 };
                 let attempt = pending.swap_remove(index);
                 self.update_regions(|regions| match &outcome {
-                    Outcome::Responded(_) => regions.responded(attempt.node),
-                    _ => regions.silent(attempt.node),
+                    Outcome::Responded(_) => regions.record_response(attempt.node),
+                    _ => regions.record_no_response(attempt.node),
                 });
                 let name = &attempt.link.name;
-                let ended = match outcome {
-                    // The node knows a newer layout, and the other nodes will soon know it too. So
-                    // do not try them. The caller asks for the newer layout and restarts the
-                    // request.
+                let final_result = match outcome {
+                    // The other nodes will soon have this newer layout too, so skip them. The
+                    // caller refreshes the layout and restarts the request.
                     Outcome::Responded(Response::Rejected(rejection))
                         if knows_newer_layout(view, &rejection) =>
                     {
@@ -189,7 +194,7 @@ impl Client {
                     }
                     outcome => progress.on_outcome(name, outcome),
                 };
-                match ended {
+                match final_result {
                     None => {}
                     Some(Err(error)) if !pending.is_empty() && is_replica_unavailable(&error) => {
                         progress.record_rejection(error);
@@ -201,25 +206,25 @@ impl Client {
                         return result;
                     }
                 }
-                // This node gave no final response. If other attempts are overdue, check them again
-                // now, so that the read is sent to another node in place of this one.
+                // This attempt was inconclusive. Recheck any overdue attempts now, so that the read
+                // is hedged to another node in its place.
                 let now = Instant::now();
-                for left in &mut pending {
-                    left.overdue_at.get_or_insert(now);
+                for other in &mut pending {
+                    other.overdue_at.get_or_insert(now);
                 }
             }
         }
-        Err(progress.exhausted())
+        Err(progress.exhausted_error())
     }
 
     /// Returns the connection to a node, and opens it if necessary. Returns `None` if the request
     /// has timed out.
     ///
-    /// If connecting is slow and another candidate is connected, returns an error so that the
-    /// client tries that node, and keeps connecting in the background. The wait is also short if
-    /// the client has left the region, or if a node has rejected the request: that rejection is
+    /// If the dial is slow and another candidate is connected, returns an error so that the client
+    /// tries that node, while the dial continues in the background. The wait is also cut short
+    /// after a region failover, or if a node has already rejected the request. That rejection is
     /// returned if no other node is reachable.
-    async fn connected(
+    async fn connect_to_candidate(
         &self,
         view: &Arc<ClusterView>,
         node: NodeId,
@@ -227,8 +232,8 @@ impl Client {
         deadline: Instant,
     ) -> Option<Result<Arc<NodeConnection>, DispatchError>> {
         let link = &view.links[&node];
-        if let Some(open) = link.current() {
-            return Some(Ok(open));
+        if let Some(connection) = link.open_connection() {
+            return Some(Ok(connection));
         }
         let is_rejected = progress.is_rejected();
         if is_rejected && link.status() == LinkStatus::Failing {
@@ -238,63 +243,69 @@ impl Client {
         loop {
             let until = deadline.min(Instant::now() + CONNECTION_ATTEMPT_DELAY);
             match timeout_at(until, &mut connecting).await {
-                Ok(Ok(open)) => return Some(Ok(open)),
-                Ok(Err(why)) => {
+                Ok(Ok(connection)) => return Some(Ok(connection)),
+                Ok(Err(error)) => {
                     self.update_regions(|regions| {
-                        regions.silent(node);
-                        regions.dial_failed(node);
+                        regions.record_no_response(node);
+                        regions.record_dial_failure(node);
                     });
-                    return Some(Err(why));
+                    return Some(Err(error));
                 }
-                Err(_) => self.update_regions(|regions| regions.silent(node)),
+                Err(_) => self.update_regions(|regions| regions.record_no_response(node)),
             }
             if until == deadline {
                 return None;
             }
-            let is_connected = |other| view.links[&other].healthy().is_some();
             if is_rejected
-                || progress.candidates().any(is_connected)
-                || self.shared.regions().has_left(&progress.region)
+                || progress
+                    .candidates()
+                    .any(|other| view.links[&other].healthy_connection().is_some())
+                || self.shared.regions().has_failed_over_from(&progress.region)
             {
                 return Some(Err(DispatchError::retryable("connection timed out")));
             }
         }
     }
 
-    /// Decides whether to send an overdue read to another node. `late` is the node whose response
-    /// is overdue, and `attempt_count` is the number of nodes that have the read now.
-    fn hedge(
+    /// Decides whether to hedge an overdue read. `late` is the node whose response is overdue, and
+    /// `attempt_count` is the number of attempts in flight.
+    fn decide_hedge(
         &self,
         view: &Arc<ClusterView>,
         progress: &mut RequestProgress,
         late: NodeId,
         attempt_count: usize,
     ) -> HedgeDecision {
-        if attempt_count > 1 || self.shared.regions().has_left(&progress.region) {
+        if attempt_count > 1 || self.shared.regions().has_failed_over_from(&progress.region) {
             return HedgeDecision::KeepWaiting;
         }
         let candidates: Vec<NodeId> = progress.candidates().collect();
         let link = |node: &NodeId| &view.links[node];
-        let healthy = |node: &NodeId| Some((*node, link(node).healthy()?));
-        // A node that was slow a moment ago may respond before one that sends nothing.
-        let open = |node: &NodeId| Some((*node, link(node).current()?));
-        let other = candidates.iter().find_map(healthy);
-        if let Some((node, open)) = other.or_else(|| candidates.iter().find_map(open)) {
-            // If the late node sends nothing at all, this is a retry. So there are enough of them
-            // for all requests that a node had when it stopped.
+        let target = candidates
+            .iter()
+            .find_map(|node| Some((*node, link(node).healthy_connection()?)))
+            // A node that was recently slow may still respond before one that sends nothing.
+            .or_else(|| {
+                candidates
+                    .iter()
+                    .find_map(|node| Some((*node, link(node).open_connection()?)))
+            });
+        if let Some((node, connection)) = target {
+            // If the late node is completely silent, the hedge may also draw on the retry budget,
+            // which covers all requests that were in flight when a node stopped.
             let is_silent = link(&late).status() == LinkStatus::Unresponsive;
             let may_hedge = self.shared.hedges.try_spend() || (is_silent && self.try_spend_retry());
             if !may_hedge {
                 return HedgeDecision::KeepWaiting;
             }
-            progress.take(node);
+            progress.remove_candidate(node);
             self.shared.metrics.hedged.increment(1);
-            return HedgeDecision::Send(node, open);
+            return HedgeDecision::Send(node, connection);
         }
-        let is_untried = |node: &&NodeId| {
+        let untried = candidates.iter().find(|node| {
             link(node).status() == LinkStatus::Untried && !link(node).is_being_dialled()
-        };
-        if let Some(node) = candidates.iter().find(is_untried) {
+        });
+        if let Some(node) = untried {
             self.probe_node(view, *node);
         }
         if candidates.is_empty() {
@@ -303,8 +314,8 @@ impl Client {
         HedgeDecision::CheckLater
     }
 
-    /// Takes one retry out of the budget. Returns false if the budget is used up. Counts the result
-    /// in the metrics.
+    /// Spends one retry from the budget, and updates the retry metrics. Returns `false` if the
+    /// budget is exhausted.
     pub(crate) fn try_spend_retry(&self) -> bool {
         let is_allowed = self.shared.retries.try_spend();
         let metrics = &self.shared.metrics;
@@ -317,26 +328,29 @@ impl Client {
     }
 }
 
-async fn outcome(attempt: &mut Attempt<'_>) -> Outcome {
+async fn await_outcome(attempt: &mut Attempt<'_>) -> Outcome {
     match attempt.sent.response().await {
         Ok(response) => Outcome::Responded(response),
         Err(reason) => Outcome::Lost(reason),
     }
 }
 
-/// Waits for the first outcome. Also returns the index of its attempt.
-async fn first(pending: &mut [Attempt<'_>]) -> (usize, Outcome) {
+/// Waits for the first attempt to finish. Returns its index and outcome.
+async fn first_outcome(pending: &mut [Attempt<'_>]) -> (usize, Outcome) {
     if let [only] = pending {
-        return (0, outcome(only).await);
+        return (0, await_outcome(only).await);
     }
-    let mut outcomes: Vec<_> = pending.iter_mut().map(|a| Box::pin(outcome(a))).collect();
+    let mut futures: Vec<_> = pending
+        .iter_mut()
+        .map(|attempt| Box::pin(await_outcome(attempt)))
+        .collect();
     poll_fn(|context| {
-        let polled = outcomes.iter_mut().map(|o| o.as_mut().poll(context));
-        let ready = polled.enumerate().find_map(|(at, poll)| match poll {
-            Poll::Ready(outcome) => Some((at, outcome)),
-            Poll::Pending => None,
-        });
-        ready.map_or(Poll::Pending, Poll::Ready)
+        for (index, future) in futures.iter_mut().enumerate() {
+            if let Poll::Ready(outcome) = future.as_mut().poll(context) {
+                return Poll::Ready((index, outcome));
+            }
+        }
+        Poll::Pending
     })
     .await
 }
@@ -345,8 +359,8 @@ fn knows_newer_layout(view: &ClusterView, rejection: &Rejection) -> bool {
     matches!(rejection, Rejection::LayoutMismatch { version } if *version > view.layout.version())
 }
 
-/// Whether the error says that a node could not reach the replicas that the request needs: either
-/// too few replicas, or none that has everything the session has seen. Another node may reach them.
+/// Returns whether the coordinator reached too few replicas, or none that has caught up with the
+/// session. Another coordinator may be able to reach them.
 fn is_replica_unavailable(error: &Error) -> bool {
     match error {
         Error::QuorumTimeout { timeout, .. } => !timeout.timed_out,
@@ -355,7 +369,9 @@ fn is_replica_unavailable(error: &Error) -> bool {
     }
 }
 
-/// Whole milliseconds, at least 1, because 0 would mean the default.
-fn millis(left: Duration) -> u32 {
-    u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)
+/// Converts a timeout to whole milliseconds. The minimum is 1, because 0 selects the default.
+fn timeout_millis(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis())
+        .unwrap_or(u32::MAX)
+        .max(1)
 }

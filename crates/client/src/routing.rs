@@ -13,13 +13,13 @@ use crate::dispatch_error::DispatchError;
 use crate::error::Error;
 use crate::regions::RegionName;
 
-/// The number of replicas per region in a bucket with default properties. For other buckets, the
-/// node that is asked forwards the request if necessary.
+/// The default replication factor per region, which routing assumes. For buckets with another
+/// factor, the receiving node forwards the request if necessary.
 const DEFAULT_N: u8 = 3;
 
-/// The number of fallbacks that a request may try, for each region. The first nodes of a preference
-/// list are on different machines. Without a limit, a request would rank all nodes, and a rejected
-/// request would be sent to all of them.
+/// The number of fallbacks per region that a request may try. The first nodes of a preference list
+/// are on different machines. Without this limit, every request would rank all nodes, and a
+/// rejected request would be sent to all of them.
 const FALLBACKS_PER_REGION: usize = 5;
 
 /// A node's connection state, ordered best first.
@@ -27,11 +27,11 @@ const FALLBACKS_PER_REGION: usize = 5;
 pub(crate) enum LinkStatus {
     /// A connection is open.
     Open,
-    /// No connection was tried yet, or it is time to try again.
+    /// The node has not been dialled yet, or its backoff has expired.
     Untried,
     /// A connection is open, but the node does not respond.
     Unresponsive,
-    /// The last attempt to connect failed a moment ago.
+    /// The last dial failed, and its backoff has not expired.
     Failing,
 }
 
@@ -39,7 +39,7 @@ pub(crate) enum LinkStatus {
 #[derive(Debug)]
 pub(crate) struct Router {
     layout: Layout,
-    /// The start of each partition's preference list, from its first request on.
+    /// The truncated preference list of each partition, computed on first use.
     preferences: Vec<OnceLock<PreferenceList>>,
 }
 
@@ -51,12 +51,12 @@ impl Router {
         }
     }
 
-    /// The primaries of a partition, and its first fallbacks.
+    /// Returns a partition's primaries and first fallbacks.
     fn preference(&self, partition: Partition) -> &PreferenceList {
         self.preferences[usize::from(partition.0)].get_or_init(|| {
-            // This set has copies in every region, because it is never altered.
-            let set = Keyspace::of_cluster(DEFAULT_N).expect("replication factor 3 is valid");
-            let mut preference = self.layout.preference(partition, &set);
+            // This keyspace is never altered, so it has replicas in every region.
+            let keyspace = Keyspace::of_cluster(DEFAULT_N).expect("replication factor 3 is valid");
+            let mut preference = self.layout.preference(partition, &keyspace);
             let regions = self.layout.regions().count();
             preference
                 .fallbacks
@@ -69,16 +69,16 @@ impl Router {
     /// Returns the candidate nodes in `region`: the start of the key's preference list, and
     /// `contact`, which responded recently. The cost is independent of the cluster size.
     ///
-    /// The best node comes first. The first criterion in which two nodes differ decides:
+    /// Candidates are sorted best first, by these criteria in order:
     /// 1. A node that responds comes before one that does not.
     /// 2. The key's primaries come before other nodes.
     /// 3. A node with an open connection comes before one without.
     /// 4. The key's preference list decides the rest, so that keys spread over the nodes.
     ///
-    /// A bucket may have fewer replicas than this function assumes, or none in the region. The node
-    /// that is asked then forwards the request.
+    /// A bucket may have fewer replicas than this function assumes, or none in the region. The
+    /// receiving node then forwards the request.
     ///
-    /// `grouping` is that of the bucket, as far as the client knows it.
+    /// `grouping` is the bucket's cached key grouping.
     pub(crate) fn candidates(
         &self,
         request: &Request,
@@ -87,16 +87,15 @@ impl Router {
         contact: Option<NodeId>,
         status: impl Fn(NodeId) -> LinkStatus,
     ) -> VecDeque<NodeId> {
-        // Looks up the state of each node only once, because it may change at any moment.
+        // Each node's status is read only once, because it may change at any moment.
         let rank = |node: NodeId, is_fallback: bool| {
             let status = status(node);
             let is_unhealthy = status >= LinkStatus::Unresponsive;
-            // Any node can forward, so a primary that does not respond is no better than other
-            // nodes.
+            // Any node can forward, so an unhealthy primary ranks no higher than other nodes.
             (is_unhealthy, is_fallback && !is_unhealthy, status)
         };
         let partition_of = |bucket: &str, key: &str| {
-            let (bucket, key) = grouping.placed_by(bucket, key);
+            let (bucket, key) = grouping.partition_key(bucket, key);
             self.layout.partition_of(bucket, &key)
         };
         let partition = match request {
@@ -115,12 +114,20 @@ impl Router {
             primaries,
             fallbacks,
         } = self.preference(partition.unwrap_or(Partition(0)));
-        let is_here = |node: &NodeId| self.layout.node(*node).is_some_and(|n| n.region == region);
+        let is_in_region =
+            |node: &NodeId| self.layout.node(*node).is_some_and(|n| n.region == region);
         let contact = contact.filter(|node| !primaries.contains(node) && !fallbacks.contains(node));
-        let others = fallbacks.iter().copied().chain(contact).filter(is_here);
-        let others = others.map(|node| (rank(node, partition.is_some()), node));
-        let primaries = primaries.iter().copied().filter(is_here);
-        let primaries = primaries.map(|node| (rank(node, false), node));
+        let others = fallbacks
+            .iter()
+            .copied()
+            .chain(contact)
+            .filter(is_in_region)
+            .map(|node| (rank(node, partition.is_some()), node));
+        let primaries = primaries
+            .iter()
+            .copied()
+            .filter(is_in_region)
+            .map(|node| (rank(node, false), node));
         let mut ranked: Vec<_> = primaries.chain(others).collect();
         match partition {
             Some(_) => ranked.sort_by_key(|(rank, _)| *rank),
@@ -130,7 +137,7 @@ impl Router {
     }
 
     /// The node that would get the request if every connection were open.
-    pub(crate) fn preferred(
+    pub(crate) fn preferred_node(
         &self,
         request: &Request,
         grouping: &KeyGrouping,
@@ -157,19 +164,18 @@ pub(crate) enum Outcome {
 #[derive(Debug)]
 pub(crate) struct RequestProgress {
     pub(crate) region: RegionName,
-    /// All rejections after which another node was tried.
+    /// The rejections that led to trying another node.
     pub(crate) rejections: Vec<Rejection>,
-    /// Whether the request has ended without a final response, and without an effect.
+    /// Whether the request ended without a final response and had no effect.
     pub(crate) is_exhausted: bool,
-    /// Whether sending the request twice may have more effect than sending it once.
+    /// Whether the request is a write, which could be applied twice if it were resent.
     write: bool,
     candidates: VecDeque<NodeId>,
-    /// The first rejection. It is reported in the end, because it says most about why nothing was
-    /// done.
+    /// The first rejection. If all nodes fail, it is reported as the most informative error.
     rejected: Option<Error>,
     lost: Option<Error>,
-    /// Whether a node was overloaded, or broke off after it got the request. A further attempt then
-    /// counts as a retry.
+    /// Whether a node was overloaded, or its connection broke after the request was sent. Further
+    /// attempts then draw on the retry budget.
     pub(crate) counts_as_retry: bool,
     tried: Vec<DispatchError>,
     /// The explanation that belongs to the reported result.
@@ -206,18 +212,18 @@ impl RequestProgress {
         self.sent
     }
 
-    /// The node to try next. `None` if no node is left.
+    /// Removes and returns the next node to try, or `None` if no candidate is left.
     pub(crate) fn next(&mut self) -> Option<NodeId> {
         self.candidates.pop_front()
     }
 
-    /// The nodes that were not tried yet, the best first.
+    /// Returns the untried nodes, best first.
     pub(crate) fn candidates(&self) -> impl Iterator<Item = NodeId> {
         self.candidates.iter().copied()
     }
 
-    /// Removes a node from the candidates, because it is tried now.
-    pub(crate) fn take(&mut self, node: NodeId) {
+    /// Removes a node from the candidates, because it is about to be tried out of order.
+    pub(crate) fn remove_candidate(&mut self, node: NodeId) {
         self.candidates.retain(|candidate| *candidate != node);
     }
 
@@ -245,7 +251,7 @@ impl RequestProgress {
             outcome => outcome,
         };
         match outcome {
-            Outcome::NotSent(why) => self.tried.push(why.at(&node)),
+            Outcome::NotSent(error) => self.tried.push(error.with_node(&node)),
             Outcome::Lost(reason) => {
                 let write = self.write;
                 let lost = Error::ConnectionLost {
@@ -289,8 +295,8 @@ impl RequestProgress {
         self.rejected.get_or_insert(rejected);
     }
 
-    /// The error to report if there is no node left to try.
-    pub(crate) fn exhausted(&mut self) -> Error {
+    /// Marks the candidates as exhausted, and returns the error to report.
+    pub(crate) fn exhausted_error(&mut self) -> Error {
         self.is_exhausted = true;
         let last_error = self.rejected.take().or_else(|| self.lost.take());
         last_error.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
@@ -304,7 +310,7 @@ impl RequestProgress {
             let write = self.write && sent;
             return Error::TimedOut { after, write };
         }
-        self.exhausted()
+        self.exhausted_error()
     }
 }
 
@@ -350,8 +356,8 @@ mod tests {
     #[test]
     fn primaries_come_first_and_failing_nodes_last() {
         let layout = layout(5);
-        let set = Keyspace::new(3, None).unwrap();
-        let preference = layout.preference(layout.partition_of("b", b"k"), &set);
+        let keyspace = Keyspace::new(3, None).unwrap();
+        let preference = layout.preference(layout.partition_of("b", b"k"), &keyspace);
         let routes = Router::new(layout);
 
         let all: Vec<NodeId> = routes
@@ -369,10 +375,10 @@ mod tests {
             n if n == failing => LinkStatus::Failing,
             _ => LinkStatus::Untried,
         };
-        let some = routes.candidates(&get(), &KeyGrouping::None, "eu", None, status);
-        assert_eq!((some[0], some[4], some.len()), (open, failing, 5));
+        let ranked = routes.candidates(&get(), &KeyGrouping::None, "eu", None, status);
+        assert_eq!((ranked[0], ranked[4], ranked.len()), (open, failing, 5));
         assert_eq!(
-            routes.preferred(&get(), &KeyGrouping::None, "eu"),
+            routes.preferred_node(&get(), &KeyGrouping::None, "eu"),
             Some(failing)
         );
         assert_eq!(
@@ -402,11 +408,11 @@ mod tests {
         }
     }
 
-    /// Machines with 16 nodes each.
-    fn machines(count: u64) -> Layout {
+    /// Builds a layout of `count` machines with 16 nodes each.
+    fn layout_with_machines(count: u64) -> Layout {
         let mut nodes = layout(16 * count).nodes().to_vec();
-        for (at, node) in nodes.iter_mut().enumerate() {
-            node.zone = format!("machine-{}", at / 16);
+        for (index, node) in nodes.iter_mut().enumerate() {
+            node.zone = format!("machine-{}", index / 16);
             node.machine = Some(node.zone.clone());
         }
         Layout::first(ClusterId(7), LayoutSpec::new(1, nodes)).unwrap()
@@ -423,7 +429,7 @@ mod tests {
                     LinkStatus::Failing
                 };
                 let all = routes.candidates(&request, &KeyGrouping::None, "eu", None, status);
-                routes.preferred(&request, &KeyGrouping::None, "eu");
+                routes.preferred_node(&request, &KeyGrouping::None, "eu");
                 (all.len(), lookups.get())
             })
         };
@@ -433,7 +439,7 @@ mod tests {
 
     #[test]
     fn candidates_include_all_of_six_machines_and_the_only_reachable_node() {
-        let routes = Router::new(machines(6));
+        let routes = Router::new(layout_with_machines(6));
         for request in [get(), Request::Describe] {
             for contact in (1..=96).map(NodeId) {
                 let status = |node| {
@@ -505,7 +511,7 @@ mod tests {
                 )
                 .is_none()
         );
-        let error = progress.exhausted();
+        let error = progress.exhausted_error();
         assert_eq!(crate::internal::rejection(&error), Some(&rejection));
         assert!(!error.is_outcome_unknown());
 
@@ -531,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explanation_stays_with_its_result() {
+    fn the_explanation_matches_the_reported_result() {
         let explained = |response: &Response, coordinator: &str| {
             let explanation = Explanation {
                 coordinator: coordinator.to_owned(),
@@ -547,8 +553,11 @@ mod tests {
             responded: 1,
             regions: Vec::new(),
         });
-        let by = |progress: &RequestProgress| {
-            progress.explanation.as_ref().map(|a| a.coordinator.clone())
+        let coordinator_of = |progress: &RequestProgress| {
+            progress
+                .explanation
+                .as_ref()
+                .map(|explanation| explanation.coordinator.clone())
         };
         let progress =
             || RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
@@ -565,8 +574,8 @@ mod tests {
                 .on_outcome("b", explained(&unavailable, "b"))
                 .is_none()
         );
-        assert!(matches!(rejected.exhausted(), Error::Rejected { node, .. } if node == "a"));
-        assert_eq!(by(&rejected).as_deref(), Some("a"));
+        assert!(matches!(rejected.exhausted_error(), Error::Rejected { node, .. } if node == "a"));
+        assert_eq!(coordinator_of(&rejected).as_deref(), Some("a"));
 
         // The second node responds.
         let mut responded = progress();
@@ -578,27 +587,29 @@ mod tests {
         let absent = Response::from(KeyResponse::Absent);
         let response = responded.on_outcome("b", explained(&absent, "b"));
         assert_eq!(response.unwrap().unwrap(), absent);
-        assert_eq!(by(&responded).as_deref(), Some("b"));
+        assert_eq!(coordinator_of(&responded).as_deref(), Some("b"));
 
-        // If a condition does not hold, the error has an explanation.
+        // A failed condition also has an explanation.
         let mut failed = progress();
         let rejection = Response::Rejected(Rejection::ConditionFailed("it stands".into()));
-        let error = failed.on_outcome("a", explained(&rejection, "a"));
-        let error = error.expect("no other node is asked").unwrap_err();
+        let error = failed
+            .on_outcome("a", explained(&rejection, "a"))
+            .expect("no other node is asked")
+            .unwrap_err();
         assert_eq!(
             error.rejection(),
             Some(crate::RejectionKind::ConditionFailed)
         );
-        assert_eq!(by(&failed).as_deref(), Some("a"));
+        assert_eq!(coordinator_of(&failed).as_deref(), Some("a"));
 
-        // A response that cannot be decoded may stand for a write that happened.
+        // An undecodable response may belong to a write that was applied.
         let nested = Response::Explained(ExplainResponse::new(&absent, Explanation::default()));
         let error = progress().on_outcome("a", explained(&nested, "a"));
         assert!(error.unwrap().unwrap_err().is_outcome_unknown());
     }
 
     #[test]
-    fn a_timeout_before_sending_changes_nothing() {
+    fn a_timeout_before_sending_has_a_known_outcome() {
         let after = Duration::from_secs(5);
         let progress = || RequestProgress::new(&put(), "eu".into(), VecDeque::new());
         assert!(progress().timeout_error(after, true).is_outcome_unknown());

@@ -48,8 +48,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default)]
 pub struct Session(Arc<Mutex<TokensByKey>>);
 
-/// For each bucket and key, the tokens from earlier responses that the next request has to send.
-/// There are several if requests ran at the same time.
+/// The tokens from earlier responses that the next request must send, by bucket and key.
+/// Concurrent requests leave several tokens for one key.
 type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,40 +57,42 @@ type TokensByKey = BTreeMap<String, BTreeMap<String, Vec<SessionEntry>>>;
 struct SessionEntry(Bytes);
 
 impl Session {
-    fn keys(&self) -> MutexGuard<'_, TokensByKey> {
+    fn lock_tokens(&self) -> MutexGuard<'_, TokensByKey> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes a key from the session, so that the next read may return any version.
     pub fn forget(&self, bucket: &str, key: &str) {
-        let mut keys = self.keys();
+        let mut keys = self.lock_tokens();
         if let Some(bucket) = keys.get_mut(bucket) {
             bucket.remove(key);
         }
     }
 
-    pub(crate) fn of(&self, bucket: &str, key: &str) -> Vec<Bytes> {
-        let keys = self.keys();
-        let seen = keys.get(bucket).and_then(|bucket| bucket.get(key));
-        seen.into_iter()
+    /// Returns the tokens to send with the next request for this key.
+    pub(crate) fn tokens(&self, bucket: &str, key: &str) -> Vec<Bytes> {
+        self.lock_tokens()
+            .get(bucket)
+            .and_then(|bucket| bucket.get(key))
+            .into_iter()
             .flatten()
-            .map(|seen| seen.0.clone())
+            .map(|token| token.0.clone())
             .collect()
     }
 
-    /// Stores the token of a response. It replaces the tokens that were `sent` with the request.
-    pub(crate) fn store(&self, bucket: &str, key: &str, sent: &[Bytes], seen: Bytes) {
-        let mut keys = self.keys();
+    /// Stores a response's token, replacing the tokens that were `sent` with the request.
+    pub(crate) fn store(&self, bucket: &str, key: &str, sent: &[Bytes], received: Bytes) {
+        let mut keys = self.lock_tokens();
         let bucket = keys.entry(bucket.to_owned()).or_default();
-        let known = bucket.entry(key.to_owned()).or_default();
-        known.retain(|known| !sent.contains(&known.0));
-        known.push(SessionEntry(seen));
+        let tokens = bucket.entry(key.to_owned()).or_default();
+        tokens.retain(|token| !sent.contains(&token.0));
+        tokens.push(SessionEntry(received));
     }
 }
 
 impl fmt::Display for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = rmp_serde::to_vec(&*self.keys()).map_err(|_| fmt::Error)?;
+        let bytes = rmp_serde::to_vec(&*self.lock_tokens()).map_err(|_| fmt::Error)?;
         f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -128,24 +130,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_of_a_response_replaces_only_the_tokens_of_its_request() {
+    fn a_response_token_replaces_only_the_tokens_sent_with_its_request() {
         let session = Session::default();
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         session.store("b", "k", &[], bytes("first"));
-        // Two requests at the same time.
-        let sent = session.of("b", "k");
+        // Two concurrent requests.
+        let sent = session.tokens("b", "k");
         session.store("b", "k", &sent, bytes("second"));
         session.store("b", "k", &sent, bytes("third"));
-        assert_eq!(session.of("b", "k"), [bytes("second"), bytes("third")]);
-        assert_eq!(session.of("b", "other"), Vec::<Bytes>::new());
+        assert_eq!(session.tokens("b", "k"), [bytes("second"), bytes("third")]);
+        assert_eq!(session.tokens("b", "other"), Vec::<Bytes>::new());
 
         let text = session.to_string();
-        let again: Session = text.parse().unwrap();
-        assert_eq!(again.of("b", "k"), session.of("b", "k"));
-        again.forget("b", "k");
-        assert!(again.of("b", "k").is_empty());
-        for wrong in ["ä", "AAAA", &text[..text.len() - 4]] {
-            assert!(wrong.parse::<Session>().is_err(), "{wrong}");
+        let parsed: Session = text.parse().unwrap();
+        assert_eq!(parsed.tokens("b", "k"), session.tokens("b", "k"));
+        parsed.forget("b", "k");
+        assert!(parsed.tokens("b", "k").is_empty());
+        for invalid in ["ä", "AAAA", &text[..text.len() - 4]] {
+            assert!(invalid.parse::<Session>().is_err(), "{invalid}");
         }
     }
 }

@@ -45,7 +45,7 @@ pub struct Value {
     pub content_type: Option<String>,
     /// User metadata as name-value pairs.
     pub meta: Vec<(String, String)>,
-    /// Only for error messages.
+    /// The key, used only in error messages.
     pub(crate) key: Arc<str>,
 }
 
@@ -80,7 +80,7 @@ impl Sibling {
 
 #[cfg(test)]
 impl Object {
-    pub(crate) fn of(key: &str, values: &[&'static str]) -> Self {
+    pub(crate) fn with_values(key: &str, values: &[&'static str]) -> Self {
         let stored = values.iter().map(|text| LiveValue {
             value: quorate_protocol::Value::new(*text),
             dot: String::new(),

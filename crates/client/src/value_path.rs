@@ -1,5 +1,5 @@
-//! The path to a CRDT: a key, and the fields of the maps around it. All handles read and change
-//! their value through it.
+//! The path to a CRDT: a key and the enclosing map fields. All CRDT handles read and update their
+//! value through it.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::bucket::Bucket;
 use crate::crdt::CrdtUpdateRequest;
 use crate::entry::{CrdtValue, decode_error};
 use crate::error::Error;
-use crate::reads::{ExpectedKind, GetRequest, convert};
+use crate::reads::{ExpectedKind, GetRequest, convert_entry};
 
 type Decoder<T> = fn(Option<Value>) -> Result<T, String>;
 
-/// Where a value is: in a key, or in a field of a map.
+/// The location of a CRDT: a whole key, or a field of a possibly nested map.
 #[derive(Clone, Debug)]
 pub(crate) struct ValuePath {
     bucket: Bucket,
@@ -34,14 +34,17 @@ impl ValuePath {
     }
 
     pub(crate) fn field(&self, name: impl Into<String>, kind: FieldKind) -> ValuePath {
-        let mut place = self.clone();
-        place.path.push((name.into(), kind));
-        place
+        let mut child = self.clone();
+        child.path.push((name.into(), kind));
+        child
     }
 
     pub(crate) fn fields(&self) -> Result<Vec<Field>, String> {
-        let fields = self.path.iter().map(|(name, kind)| Field::new(name, *kind));
-        fields.collect::<Result<_, _>>().map_err(|e| e.to_string())
+        self.path
+            .iter()
+            .map(|(name, kind)| Field::new(name, *kind))
+            .collect::<Result<_, _>>()
+            .map_err(|error| error.to_string())
     }
 
     /// Reads the value at this path. `kind` is the bucket kind if the path has no fields.
@@ -56,7 +59,9 @@ impl ValuePath {
             builder.invalidate(reason);
         }
         let path = self.clone();
-        GetRequest::new(builder, move |entry| path.decode(convert(entry)?, decode))
+        GetRequest::new(builder, move |entry| {
+            path.decode(convert_entry(entry)?, decode)
+        })
     }
 
     /// Extracts and decodes the value at this path from the value of the whole key.
@@ -65,10 +70,9 @@ impl ValuePath {
         root: Option<CrdtValue>,
         decode: Decoder<T>,
     ) -> Result<T, Error> {
-        let value = self.select(root.map(|root| root.value));
-        value
+        self.select(root.map(|root| root.value))
             .and_then(decode)
-            .map_err(|why| decode_error(&self.key, why))
+            .map_err(|reason| decode_error(&self.key, reason))
     }
 
     fn select(&self, mut value: Option<Value>) -> Result<Option<Value>, String> {
@@ -98,26 +102,30 @@ impl ValuePath {
         self.change_in(fields, operation)
     }
 
-    /// Applies an operation to the value at the end of these fields.
+    /// Builds a request that applies `operation` to the value nested under `fields`.
     fn change_in(
         &self,
         fields: Result<Vec<Field>, String>,
         operation: Operation,
     ) -> CrdtUpdateRequest {
         match fields {
-            Ok(fields) => self.bucket.change(&self.key, &within(fields, operation)),
-            Err(reason) => self.bucket.change(&self.key, &operation).invalid(reason),
+            Ok(fields) => self
+                .bucket
+                .change(&self.key, &wrap_in_fields(fields, operation)),
+            Err(reason) => self.bucket.change(&self.key, &operation).with_error(reason),
         }
     }
 }
 
-/// The operation on a map that applies this one to the value at the end of these fields.
-pub(crate) fn within(fields: Vec<Field>, operation: Operation) -> Operation {
-    let update = |operation, field| Operation::Update {
-        update: [(field, operation)].into(),
-        remove: Vec::new(),
-    };
-    fields.into_iter().rev().fold(operation, update)
+/// Wraps `operation` in map updates, so that it applies to the value nested under `fields`.
+pub(crate) fn wrap_in_fields(fields: Vec<Field>, mut operation: Operation) -> Operation {
+    for field in fields.into_iter().rev() {
+        operation = Operation::Update {
+            update: [(field, operation)].into(),
+            remove: Vec::new(),
+        };
+    }
+    operation
 }
 
 pub(crate) fn type_mismatch(expected: &str, found: &Value) -> String {

@@ -1,5 +1,4 @@
-//! Watches, which stream the changes of keys, and mirrors, which are local caches that a watch
-//! updates.
+//! Watches, which stream key changes, and mirrors, which are local caches kept current by a watch.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -51,7 +50,7 @@ impl Watch {
     fn new(subscription: Result<Subscription, Error>) -> Watch {
         let pending = Some(SyncFuture::new(async move {
             let mut subscription = subscription?;
-            let event = subscription.next().await.map_err(ended)?;
+            let event = subscription.next().await.map_err(watch_error)?;
             Ok((event, subscription))
         }));
         Watch { pending }
@@ -72,7 +71,9 @@ impl Stream for Watch {
         let (event, subscription) = result?;
         *self = Watch::new(Ok(subscription));
         Poll::Ready(Some(Ok(match event {
-            Event::Key(key, Some(state)) => WatchEvent::Value(entry(&key, state.content.clone())?),
+            Event::Key(key, Some(state)) => {
+                WatchEvent::Value(decode_entry(&key, state.content.clone())?)
+            }
             Event::Key(key, None) => WatchEvent::Absent(key.to_string()),
             Event::Ready => WatchEvent::Ready,
         })))
@@ -91,9 +92,13 @@ impl Mirror {
     ///
     /// Those of a [`Watch`]. An unreachable cluster is not an error.
     pub fn get(&self, key: &str) -> Result<Option<Entry>, Error> {
-        let content = self.0.inspect(|watcher| watcher.get(key).cloned());
-        let content = content.map_err(ended)?;
-        content.map(|content| entry(key, content)).transpose()
+        let content = self
+            .0
+            .inspect(|watcher| watcher.get(key).cloned())
+            .map_err(watch_error)?;
+        content
+            .map(|content| decode_entry(key, content))
+            .transpose()
     }
 
     /// Returns all cached entries in key order.
@@ -102,12 +107,14 @@ impl Mirror {
     ///
     /// Those of a [`Watch`].
     pub fn entries(&self) -> Result<Vec<Entry>, Error> {
-        let all = self.0.inspect(|watcher| {
-            let values = watcher.values();
-            let values = values.map(|(key, content)| entry(key, content.clone()));
-            values.collect()
-        });
-        all.map_err(ended)?
+        self.0
+            .inspect(|watcher| {
+                watcher
+                    .values()
+                    .map(|(key, content)| decode_entry(key, content.clone()))
+                    .collect()
+            })
+            .map_err(watch_error)?
     }
 
     /// Returns an upper bound on staleness, relative to the local region.
@@ -181,8 +188,8 @@ impl Bucket {
     /// Those of a [`Watch`].
     pub async fn mirror(&self, prefix: impl Into<String>) -> Result<Mirror, Error> {
         let mut watch = self.subscribe(Target::Prefix(prefix.into()))?;
-        // The first event comes when the watcher has all present values.
-        watch.next().await.map_err(ended)?;
+        // The first event arrives once the watcher has loaded all initial values.
+        watch.next().await.map_err(watch_error)?;
         Ok(Mirror(Arc::new(watch)))
     }
 
@@ -196,12 +203,12 @@ impl Bucket {
 }
 
 impl Client {
-    /// The watches of this client and its clones.
+    /// Returns the watch registry shared by this client and its clones.
     fn watches(&self) -> Arc<WatchRegistry> {
         self.shared_watches(&self.shared.watches, WatchRegistry::new)
     }
 
-    /// The watches of their lock waiters.
+    /// Returns the separate watch registry for lock waiters.
     pub(crate) fn lock_watches(&self) -> Arc<WatchRegistry> {
         self.shared_watches(&self.shared.lock_watches, WatchRegistry::for_locks)
     }
@@ -211,24 +218,24 @@ impl Client {
         slot: &Mutex<Weak<WatchRegistry>>,
         create: fn(Arc<ClusterClient>) -> Arc<WatchRegistry>,
     ) -> Arc<WatchRegistry> {
-        let mut known = slot.lock().unwrap_or_else(PoisonError::into_inner);
-        known.upgrade().unwrap_or_else(|| {
+        let mut weak = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        weak.upgrade().unwrap_or_else(|| {
             let client = self.clone();
             let watches = create(ClusterClient::new(move |header, request| {
                 let client = client.clone();
                 async move { client.forward(header, request).await }
             }));
-            *known = Arc::downgrade(&watches);
+            *weak = Arc::downgrade(&watches);
             watches
         })
     }
 }
 
-fn entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
+fn decode_entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
     Entry::new(key.to_owned(), content)
 }
 
-fn ended(error: WatchError) -> Error {
+fn watch_error(error: WatchError) -> Error {
     Error::Rejected {
         node: "the cluster".to_owned(),
         rejection: error.into(),

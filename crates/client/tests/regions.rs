@@ -108,8 +108,11 @@ impl MockCluster {
     /// The regions that got a request for a key since the last call.
     fn asked_regions(&self) -> Vec<&'static str> {
         let asked = std::mem::take(&mut *self.asked.lock().unwrap());
-        let region = |node| if node <= 3 { "eu" } else { "us" };
-        Vec::from_iter(BTreeSet::from_iter(asked.into_iter().map(region)))
+        let regions: BTreeSet<_> = asked
+            .into_iter()
+            .map(|node| if node <= 3 { "eu" } else { "us" })
+            .collect();
+        regions.into_iter().collect()
     }
 
     /// Writes and reads until the client asks only this region.
@@ -181,7 +184,8 @@ async fn reads_wait_for_their_region_during_a_hiccup() {
 #[tokio::test]
 async fn overload_and_a_lack_elsewhere_are_no_reasons_to_move() {
     let (nodes, client) = start().await;
-    let (r_all, each_quorum) = (quorum_unavailable("eu", 2), quorum_unavailable("us", 0));
+    let r_all = quorum_unavailable("eu", 2);
+    let each_quorum = quorum_unavailable("us", 0);
     for rejection in [Rejection::Overloaded, r_all, each_quorum] {
         nodes.set_eu(State::RejectingWrites(rejection));
         assert!(put(&client).await.unwrap_err().is_retryable());

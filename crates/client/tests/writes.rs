@@ -240,9 +240,12 @@ async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
     node.asked.lock().unwrap().push(Request::Describe);
     let stock = Client::in_process(node.clone()).bucket("stock");
     let put = orders.put("ada/1", "3 apples").if_absent();
-    let batch = orders.batch().write(put);
-    let batch = batch.write(stock.set("ada/apples").remove("3"));
-    let contexts = batch.write(stock.delete("ada/pears")).await?;
+    let contexts = orders
+        .batch()
+        .write(put)
+        .write(stock.set("ada/apples").remove("3"))
+        .write(stock.delete("ada/pears"))
+        .await?;
     assert_eq!(contexts, [Some(Bytes::from("context").into()), None, None]);
     let sent = node.asked().remove(1);
     assert_eq!(sent.buckets().collect::<Vec<_>>(), ["b", "stock", "stock"]);

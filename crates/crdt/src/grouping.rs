@@ -8,12 +8,12 @@ use quorate_redis::hash_tag_of;
 use crate::base::rules::ValueSemantics as _;
 use crate::redis::{Redis, bytes_of};
 
-/// Stands for the name of every bucket with a separator when a partition is computed. So such
-/// buckets have a group in the same partition, and one write can change several of them.
+/// Replaces the bucket name in the partition hash of all buckets with a separator. This colocates a
+/// group across those buckets, so that one write can update several of them.
 const ALL_BUCKETS: &str = "";
 
-/// Divides the keys of a bucket into *groups*. The keys of a group are in one partition, and one
-/// write can change several of them.
+/// Divides a bucket's keys into *groups*. A group is stored in one partition, so one write can
+/// update several of its keys.
 ///
 /// ```
 /// use quorate_crdt::KeyGrouping;
@@ -21,22 +21,22 @@ const ALL_BUCKETS: &str = "";
 /// let orders = KeyGrouping::new("multi-value", Some("/"));
 /// assert_eq!(*orders.group_of("ada/17"), *b"ada");
 /// let cache = KeyGrouping::new("redis", None);
-/// assert_eq!(cache.placed_by("redis-0", "{ada}:cart"), cache.placed_by("redis-0", "ada"));
+/// assert_eq!(cache.partition_key("redis-0", "{ada}:cart"), cache.partition_key("redis-0", "ada"));
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum KeyGrouping {
-    /// Each key is alone.
+    /// Keys are not grouped.
     #[default]
     None,
-    /// The group is the text before the first separator, or the whole key if it has none. So a
-    /// group is a range of keys.
+    /// The group is the text before the first separator, or the whole key if it has none. Each
+    /// group is therefore a key range.
     Separator(Arc<str>),
     /// The group is the [hash tag](quorate_redis::hash_tag_of) of a Redis key.
     HashTags,
 }
 
 impl KeyGrouping {
-    /// The grouping of a bucket, from the name of its kind and its property `group_by`.
+    /// Returns the grouping for a bucket's kind name and `group_by` property.
     #[must_use]
     pub fn new(kind: &str, group_by: Option<&str>) -> KeyGrouping {
         match group_by {
@@ -55,8 +55,8 @@ impl KeyGrouping {
         }
     }
 
-    /// The start of a key that decides its group: all keys that begin with it are in this group.
-    /// `None` if longer keys that begin like this one may be in other groups.
+    /// Returns the key prefix that determines the group: all keys with that prefix are in the same
+    /// group. `None` if keys that extend `key` may be in other groups.
     #[must_use]
     pub fn group_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let length = match self {
@@ -86,9 +86,9 @@ impl KeyGrouping {
         }
     }
 
-    /// The two names from which the ring computes the partition of a key.
+    /// Returns the bucket name and group that the ring hashes to find a key's partition.
     #[must_use]
-    pub fn placed_by<'a>(&self, bucket: &'a str, key: &'a str) -> (&'a str, Cow<'a, [u8]>) {
+    pub fn partition_key<'a>(&self, bucket: &'a str, key: &'a str) -> (&'a str, Cow<'a, [u8]>) {
         let bucket = self.separator().map_or(bucket, |_| ALL_BUCKETS);
         (bucket, self.group_of(key))
     }
@@ -100,15 +100,15 @@ mod tests {
     use crate::redis::to_text;
 
     #[test]
-    fn a_whole_hash_tag_decides_the_group_of_all_longer_keys() {
-        let start = |key| KeyGrouping::HashTags.group_prefix(key);
-        assert_eq!(start("x{a}{b}:1"), Some("x{a}"));
-        assert_eq!(start("}{{a}}"), Some("}{{a}"));
-        assert_eq!(["a", "{a", "{}{a}"].map(start), [None; 3]);
+    fn group_prefix_ends_after_the_first_hash_tag() {
+        let prefix_of = |key| KeyGrouping::HashTags.group_prefix(key);
+        assert_eq!(prefix_of("x{a}{b}:1"), Some("x{a}"));
+        assert_eq!(prefix_of("}{{a}}"), Some("}{{a}"));
+        assert_eq!(["a", "{a", "{}{a}"].map(prefix_of), [None; 3]);
     }
 
     #[test]
-    fn a_hash_tag_is_found_in_the_bytes_of_a_key() {
+    fn hash_tag_is_taken_from_the_unescaped_key() {
         for (key, tag) in [
             (&b"a"[..], &b"a"[..]),
             (b"{a}:b", b"a"),

@@ -15,34 +15,36 @@ use crate::redis::{RedisValue, Score, from_text, to_text};
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{at}: {problem}")]
 pub struct JsonError {
-    /// The place in the body, such as `update.hits_counter.increment`.
+    /// The JSON path of the error, such as `update.hits_counter.increment`.
     pub at: String,
     /// The error message.
     pub problem: String,
 }
 
-/// The body of a request for a CRDT.
+/// The body of a CRDT update request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     /// The operations to apply.
     pub operation: Operation,
     /// The context as the client sent it, still sealed.
     pub context: Option<String>,
-    /// The text of an [`OpId`], by which a retry of the operation is recognised.
+    /// The idempotency key; see [`OpId`].
     pub op_id: Option<String>,
-    /// Whether this is a retry, so that the operation may have been done before.
+    /// Whether this is a retry, so the operation may already have been applied.
     pub retry: bool,
 }
 
-/// Whether a body has so many commas outside of strings that it names more than [`NAMED_MAX`]
-/// elements and fields. Check this before the body is parsed: an element may take only three bytes
-/// in the body, but takes 32 or more when it is parsed.
+/// Detects a body with more than [`NAMED_MAX`] elements and fields by counting the commas outside
+/// strings. Call this before parsing: an element can take only three bytes in the body, but 32 or
+/// more once parsed.
 ///
 /// Each element and field except the first follows a comma. At most one more comma per field
 /// separates `add` or `update` from `remove`.
 #[must_use]
 pub fn exceeds_item_limit(body: &[u8]) -> bool {
-    let (mut commas, mut in_string, mut escaped) = (0, false, false);
+    let mut commas = 0;
+    let mut in_string = false;
+    let mut escaped = false;
     for byte in body {
         match byte {
             _ if escaped => escaped = false,
@@ -57,37 +59,38 @@ pub fn exceeds_item_limit(body: &[u8]) -> bool {
 }
 
 impl Request {
-    /// Reads a body: `{"increment": 5}`, `{"add": ["a"], "remove": ["b"]}` or `{"update": {…},
-    /// "remove": ["old_set"]}`. A change of a set or map may also have `context`. An operation with
-    /// an increment may have `op_id` and `retry`.
+    /// Parses a request body: `{"increment": 5}`, `{"add": ["a"], "remove": ["b"]}` or `{"update":
+    /// {…}, "remove": ["old_set"]}`. A set or map update may also have `context`, and an increment
+    /// may have `op_id` and `retry`.
     ///
     /// # Errors
-    /// The error and its location.
+    /// If the body is not a valid operation. The error includes the JSON path.
     pub fn from_json(body: &Json) -> Result<Self, JsonError> {
         let Json::Object(body) = body else {
-            return Err(expected(
+            return Err(type_error(
                 "body",
                 "an object such as {\"increment\": 1}",
                 body,
             ));
         };
         let mut body = body.clone();
-        let mut word = |key: &str| match body.remove(key) {
+        let mut take_string = |key: &str| match body.remove(key) {
             None => Ok(None),
             Some(Json::String(text)) => Ok(Some(text)),
-            Some(other) => Err(expected(key, "a string", &other)),
+            Some(other) => Err(type_error(key, "a string", &other)),
         };
-        let (context, op_id) = (word("context")?, word("op_id")?);
+        let context = take_string("context")?;
+        let op_id = take_string("op_id")?;
         let id = op_id.as_deref().map(OpId::of).transpose();
-        id.map_err(|e| wrong("op_id", e.to_string()))?;
+        id.map_err(|e| error_at("op_id", e.to_string()))?;
         let retry = match body.remove("retry") {
             None => false,
             Some(Json::Bool(retry)) => retry,
-            Some(other) => return Err(expected("retry", "true or false", &other)),
+            Some(other) => return Err(type_error("retry", "true or false", &other)),
         };
-        let operation = operation(&body, "", 0)?;
+        let operation = parse_operation(&body, "", 0)?;
         if operation.named() > NAMED_MAX {
-            return Err(wrong("body", NAMES_TOO_MANY.to_owned()));
+            return Err(error_at("body", NAMES_TOO_MANY.to_owned()));
         }
         let is_increment = body.contains_key("increment");
         let unused = [
@@ -107,8 +110,8 @@ impl Request {
                 "a retry requires an op_id",
             ),
         ];
-        if let Some((at, _, why)) = unused.into_iter().find(|(_, is_unused, _)| *is_unused) {
-            return Err(wrong(at, format!("not applicable: {why}")));
+        if let Some((key, _, reason)) = unused.into_iter().find(|(_, is_unused, _)| *is_unused) {
+            return Err(error_at(key, format!("not applicable: {reason}")));
         }
         Ok(Request {
             operation,
@@ -119,58 +122,62 @@ impl Request {
     }
 }
 
-fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Operation, JsonError> {
+fn parse_operation(
+    object: &Map<String, Json>,
+    path: &str,
+    depth: usize,
+) -> Result<Operation, JsonError> {
     if depth > DEPTH_MAX {
-        return Err(wrong(
-            at,
+        return Err(error_at(
+            path,
             format!("map nesting too deep (limit {DEPTH_MAX})"),
         ));
     }
-    let within = |key: &str| match at {
+    let child_path = |key: &str| match path {
         "" => key.to_owned(),
-        at => format!("{at}.{key}"),
+        path => format!("{path}.{key}"),
     };
     const KNOWN: [&str; 6] = ["increment", "min", "max", "add", "remove", "update"];
     if let Some(key) = object.keys().find(|key| !KNOWN.contains(&key.as_str())) {
-        let known = "unknown operation; use increment, add, remove or update";
-        return Err(wrong(&within(key), known.to_owned()));
+        let problem = "unknown operation; use increment, add, remove or update";
+        return Err(error_at(&child_path(key), problem.to_owned()));
     }
     let texts = |key: &str| -> Result<Vec<String>, JsonError> {
         match object.get(key) {
             None => Ok(Vec::new()),
             Some(Json::Array(texts)) => {
-                let texts = texts.iter().enumerate();
-                let texts = texts.map(|(i, text)| match text {
+                let texts = texts.iter().enumerate().map(|(i, text)| match text {
                     Json::String(text) => Ok(text.clone()),
-                    other => Err(expected(
-                        &format!("{}[{i}]", within(key)),
+                    other => Err(type_error(
+                        &format!("{}[{i}]", child_path(key)),
                         "a string",
                         other,
                     )),
                 });
                 texts.collect()
             }
-            Some(other) => Err(expected(&within(key), "an array of strings", other)),
+            Some(other) => Err(type_error(&child_path(key), "an array of strings", other)),
         }
     };
     let has = |key: &str| object.contains_key(key);
     let bound = ["min", "max"].into_iter().find(|name| has(name));
-    if let Some(bound) = bound.filter(|_| !has("increment")) {
+    if let Some(bound) = bound
+        && !has("increment")
+    {
         let problem = "requires an increment, such as {\"increment\": -1, \"min\": 0}";
-        return Err(wrong(&within(bound), problem.to_owned()));
+        return Err(error_at(&child_path(bound), problem.to_owned()));
     }
     if has("min") && has("max") {
         let problem = "min and max are mutually exclusive";
-        return Err(wrong(&within("max"), problem.to_owned()));
+        return Err(error_at(&child_path("max"), problem.to_owned()));
     }
     match (has("increment"), has("add"), has("update"), has("remove")) {
         (true, false, false, false) => {
             let number = |key: &str| {
                 let number = &object[key];
-                number.as_i64().ok_or_else(|| {
-                    let whole = "a signed 64-bit integer";
-                    expected(&within(key), whole, number)
-                })
+                number
+                    .as_i64()
+                    .ok_or_else(|| type_error(&child_path(key), "a signed 64-bit integer", number))
             };
             let by = number("increment")?;
             let bound = match bound {
@@ -185,81 +192,95 @@ fn operation(object: &Map<String, Json>, at: &str, depth: usize) -> Result<Opera
             remove: texts("remove")?,
         }),
         (false, false, true, _) => {
-            let at = within("update");
+            let path = child_path("update");
             let Json::Object(fields) = &object["update"] else {
-                return Err(expected(&at, "an object of fields", &object["update"]));
+                return Err(type_error(&path, "an object of fields", &object["update"]));
             };
             let mut update = BTreeMap::new();
-            for (word, change) in fields {
-                let at = format!("{at}.{word}");
-                let field = field(word, &at)?;
-                let change = field_operation(field.kind(), change, &at, depth)?;
+            for (name, change) in fields {
+                let path = format!("{path}.{name}");
+                let field = parse_field(name, &path)?;
+                let change = parse_field_operation(field.kind(), change, &path, depth)?;
                 update.insert(field, change);
             }
-            let at = within("remove");
+            let path = child_path("remove");
             let removed = texts("remove")?;
-            let remove = removed.iter().map(|word| field(word, &at));
+            let remove = removed.iter().map(|name| parse_field(name, &path));
             Ok(Operation::Update {
                 update,
                 remove: remove.collect::<Result<_, _>>()?,
             })
         }
-        (false, false, false, false) => Err(wrong(
-            if at.is_empty() { "body" } else { at },
+        (false, false, false, false) => Err(error_at(
+            if path.is_empty() { "body" } else { path },
             "missing operation; use increment, add, remove or update".to_owned(),
         )),
-        _ => Err(wrong(
-            if at.is_empty() { "body" } else { at },
+        _ => Err(error_at(
+            if path.is_empty() { "body" } else { path },
             "mixed operation kinds: increment applies to counters, add to sets, update to maps"
                 .to_owned(),
         )),
     }
 }
 
-fn field_operation(
+fn parse_field_operation(
     kind: Kind,
     change: &Json,
-    at: &str,
+    path: &str,
     depth: usize,
 ) -> Result<Operation, JsonError> {
     match (kind, change) {
         (Kind::Register, Json::String(text)) => Ok(Operation::Assign(text.clone())),
-        (Kind::Register, other) => Err(expected(at, "a string", other)),
+        (Kind::Register, other) => Err(type_error(path, "a string", other)),
         (Kind::Flag, Json::Bool(is_set)) => Ok(Operation::Flag(*is_set)),
-        (Kind::Flag, Json::String(word)) if word == "enable" => Ok(Operation::Flag(true)),
-        (Kind::Flag, Json::String(word)) if word == "disable" => Ok(Operation::Flag(false)),
-        (Kind::Flag, other) => Err(expected(at, "true or false", other)),
-        (_, Json::Object(object)) => operation(object, at, depth + 1),
-        (Kind::Counter, other) => Err(expected(at, "an object such as {\"increment\": 1}", other)),
-        (Kind::Set, other) => Err(expected(at, "an object such as {\"add\": [\"a\"]}", other)),
-        (Kind::Map, other) => Err(expected(at, "an object such as {\"update\": {…}}", other)),
+        (Kind::Flag, Json::String(name)) if name == "enable" => Ok(Operation::Flag(true)),
+        (Kind::Flag, Json::String(name)) if name == "disable" => Ok(Operation::Flag(false)),
+        (Kind::Flag, other) => Err(type_error(path, "true or false", other)),
+        (_, Json::Object(object)) => parse_operation(object, path, depth + 1),
+        (Kind::Counter, other) => Err(type_error(
+            path,
+            "an object such as {\"increment\": 1}",
+            other,
+        )),
+        (Kind::Set, other) => Err(type_error(
+            path,
+            "an object such as {\"add\": [\"a\"]}",
+            other,
+        )),
+        (Kind::Map, other) => Err(type_error(
+            path,
+            "an object such as {\"update\": {…}}",
+            other,
+        )),
     }
 }
 
-fn field(word: &str, at: &str) -> Result<Field, JsonError> {
-    word.parse()
-        .map_err(|e: FieldError| wrong(at, e.to_string()))
+fn parse_field(name: &str, path: &str) -> Result<Field, JsonError> {
+    name.parse()
+        .map_err(|e: FieldError| error_at(path, e.to_string()))
 }
 
-fn wrong(at: &str, problem: String) -> JsonError {
-    let at = at.to_owned();
-    JsonError { at, problem }
+fn error_at(path: &str, problem: String) -> JsonError {
+    JsonError {
+        at: path.to_owned(),
+        problem,
+    }
 }
 
-fn expected(at: &str, what: &str, found: &Json) -> JsonError {
+fn type_error(path: &str, expectation: &str, found: &Json) -> JsonError {
     let mut found = found.to_string();
     if found.len() > 60 {
         let end = (0..=60).rev().find(|end| found.is_char_boundary(*end));
         found.truncate(end.unwrap_or(0));
         found.push('…');
     }
-    wrong(at, format!("expected {what}, found {found}"))
+    error_at(path, format!("expected {expectation}, found {found}"))
 }
 
 impl Value {
-    /// The value as the HTTP interface shows it: a number, a sorted array, an object by field,
-    /// `true`, or a string. A number beyond 64 bits is a string of its digits, because most JSON
-    /// parsers would round it. For the same reason, and for `inf`, a score is a string.
+    /// Converts the value to its HTTP API form: a number, a sorted array, an object, `true`, or a
+    /// string. A number beyond 64 bits becomes a decimal string, because most JSON parsers would
+    /// round it. Scores are strings for the same reason, and to represent `inf`.
     #[must_use]
     pub fn to_json(&self) -> Json {
         match self {
@@ -269,8 +290,9 @@ impl Value {
             },
             Value::Set(elements) => elements.iter().cloned().map(Json::String).collect(),
             Value::Map(fields) => {
-                let fields = fields.iter();
-                let fields = fields.map(|(field, value)| (field.to_string(), value.to_json()));
+                let fields = fields
+                    .iter()
+                    .map(|(field, value)| (field.to_string(), value.to_json()));
                 Json::Object(fields.collect())
             }
             Value::Flag => Json::Bool(true),
@@ -280,16 +302,14 @@ impl Value {
                     RedisValue::String(text) => Json::String(to_text(text)),
                     RedisValue::Set(elements) => elements.iter().map(|e| to_text(e)).collect(),
                     RedisValue::List(elements) => elements.iter().map(|e| to_text(e)).collect(),
-                    RedisValue::SortedSet(members) => {
-                        let members = members.iter();
-                        members
-                            .map(|(name, score)| (to_text(name), score.to_string()))
-                            .collect()
-                    }
+                    RedisValue::SortedSet(members) => members
+                        .iter()
+                        .map(|(name, score)| (to_text(name), score.to_string()))
+                        .collect(),
                     RedisValue::Hash(fields) => {
-                        let fields = fields.iter();
-                        let fields =
-                            fields.map(|(name, text)| (to_text(name), to_text(text).into()));
+                        let fields = fields
+                            .iter()
+                            .map(|(name, text)| (to_text(name), to_text(text).into()));
                         Json::Object(fields.collect())
                     }
                 };
@@ -302,95 +322,97 @@ impl Value {
         }
     }
 
-    /// Reads the output of [`Value::to_json`] for a value of this kind.
+    /// Parses the output of [`Value::to_json`] for a value of this kind.
     ///
     /// # Errors
-    /// The error and its location.
+    /// If the JSON is not a valid value of this kind. The error includes the JSON path.
     pub fn from_json(kind: Kind, json: &Json) -> Result<Self, JsonError> {
-        value(kind, json, "value", 0)
+        parse_value(kind, json, "value", 0)
     }
 
-    /// Reads the output of [`Value::to_json`] for the value of a Redis client.
+    /// Parses the output of [`Value::to_json`] for a Redis value.
     ///
     /// # Errors
-    /// The error and its location.
+    /// If the JSON is not a valid Redis value. The error includes the JSON path.
     pub fn redis_from_json(json: &Json) -> Result<Self, JsonError> {
-        redis_value(json, "value").map(Value::Redis)
+        parse_redis_value(json, "value").map(Value::Redis)
     }
 }
 
-fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonError> {
+fn parse_value(kind: Kind, json: &Json, path: &str, depth: usize) -> Result<Value, JsonError> {
     match (kind, json) {
         (Kind::Counter, Json::Number(number)) => match number.as_i64() {
             Some(total) => Ok(Value::Counter(total.into())),
-            None => Err(expected(at, "a 64-bit integer", json)),
+            None => Err(type_error(path, "a 64-bit integer", json)),
         },
         (Kind::Counter, Json::String(digits)) => match digits.parse() {
             Ok(total) => Ok(Value::Counter(total)),
-            Err(_) => Err(expected(at, "an integer", json)),
+            Err(_) => Err(type_error(path, "an integer", json)),
         },
-        (Kind::Counter, _) => Err(expected(at, "a number", json)),
+        (Kind::Counter, _) => Err(type_error(path, "a number", json)),
         (Kind::Set, Json::Array(elements)) if !elements.is_empty() => {
-            let text = |element: &Json| match element {
+            let elements = elements.iter().map(|element| match element {
                 Json::String(text) => Ok(text.clone()),
-                other => Err(expected(at, "an array of strings", other)),
-            };
-            let elements = elements.iter().map(text);
+                other => Err(type_error(path, "an array of strings", other)),
+            });
             Ok(Value::Set(elements.collect::<Result<_, _>>()?))
         }
-        (Kind::Set, _) => Err(expected(at, "a non-empty array of strings", json)),
-        (Kind::Map, _) if depth > DEPTH_MAX => Err(wrong(
-            at,
+        (Kind::Set, _) => Err(type_error(path, "a non-empty array of strings", json)),
+        (Kind::Map, _) if depth > DEPTH_MAX => Err(error_at(
+            path,
             format!("map nesting too deep (limit {DEPTH_MAX})"),
         )),
         (Kind::Map, Json::Object(fields)) if !fields.is_empty() => {
-            let fields = fields.iter().map(|(word, inner)| {
-                let field = field(word, at)?;
-                let inner = value(field.kind(), inner, &format!("{at}.{word}"), depth + 1)?;
+            let fields = fields.iter().map(|(name, inner)| {
+                let field = parse_field(name, path)?;
+                let inner = parse_value(field.kind(), inner, &format!("{path}.{name}"), depth + 1)?;
                 Ok((field, inner))
             });
             Ok(Value::Map(fields.collect::<Result<_, _>>()?))
         }
-        (Kind::Map, _) => Err(expected(at, "a non-empty object", json)),
+        (Kind::Map, _) => Err(type_error(path, "a non-empty object", json)),
         (Kind::Flag, Json::Bool(true)) => Ok(Value::Flag),
-        (Kind::Flag, _) => Err(expected(at, "true (or omit the field)", json)),
+        (Kind::Flag, _) => Err(type_error(path, "true (or omit the field)", json)),
         (Kind::Register, Json::String(text)) => Ok(Value::Register(text.clone())),
-        (Kind::Register, _) => Err(expected(at, "a string", json)),
+        (Kind::Register, _) => Err(type_error(path, "a string", json)),
     }
 }
 
-fn redis_value(json: &Json, at: &str) -> Result<RedisValue, JsonError> {
+fn parse_redis_value(json: &Json, path: &str) -> Result<RedisValue, JsonError> {
     let parts = json.as_object().filter(|parts| parts.len() == 1);
     let part = parts.and_then(|parts| parts.iter().next());
     let text = |json: &Json| match json {
         Json::String(text) => Ok(from_text(text)),
-        other => Err(expected(at, "a string", other)),
+        other => Err(type_error(path, "a string", other)),
     };
     let score = |json: &Json| {
         let score = Score::parse(&text(json)?);
-        score.ok_or_else(|| expected(at, "a score, such as \"1.5\" or \"inf\"", json))
+        score.ok_or_else(|| type_error(path, "a score, such as \"1.5\" or \"inf\"", json))
     };
     Ok(match part {
         Some((name, json)) if name == "string" => RedisValue::String(text(json)?),
         Some((name, Json::Object(fields))) if name == "hash" && !fields.is_empty() => {
-            let fields = fields.iter();
-            let fields = fields.map(|(name, json)| Ok((from_text(name), text(json)?)));
+            let fields = fields
+                .iter()
+                .map(|(name, json)| Ok((from_text(name), text(json)?)));
             RedisValue::Hash(fields.collect::<Result<_, _>>()?)
         }
         Some((name, Json::Array(elements))) if name == "set" && !elements.is_empty() => {
             RedisValue::Set(elements.iter().map(text).collect::<Result<_, _>>()?)
         }
         Some((name, Json::Object(members))) if name == "zset" && !members.is_empty() => {
-            let members = members.iter();
-            let members = members.map(|(name, json)| Ok((from_text(name), score(json)?)));
+            let members = members
+                .iter()
+                .map(|(name, json)| Ok((from_text(name), score(json)?)));
             RedisValue::SortedSet(members.collect::<Result<_, _>>()?)
         }
         Some((name, Json::Array(elements))) if name == "list" && !elements.is_empty() => {
             RedisValue::List(elements.iter().map(text).collect::<Result<_, _>>()?)
         }
         _ => {
-            let what = "an object with one of \"string\", \"hash\", \"set\", \"zset\" and \"list\"";
-            return Err(expected(at, what, json));
+            let expectation =
+                "an object with one of \"string\", \"hash\", \"set\", \"zset\" and \"list\"";
+            return Err(type_error(path, expectation, json));
         }
     })
 }

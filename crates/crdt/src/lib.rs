@@ -2,11 +2,11 @@
 //! data types of Redis.
 //!
 //! All values are stored as a [`Record`]: live values, each with the id of its write (a *dot*), and
-//! tombstones. The code that merges records therefore handles all kinds alike. The
-//! [`ValueSemantics`] of a [`ValueKind`] know the rest. Each kind has its own module, and imports
+//! tombstones. One merge algorithm therefore handles all kinds, and the [`ValueSemantics`] of each
+//! [`ValueKind`] provide the type-specific behaviour. Each kind has its own module, which imports
 //! only from `base`:
 //!
-//! - `multi_value`: multi-value registers. Concurrent values stay as siblings.
+//! - `multi_value`: multi-value registers, which keep concurrent values as siblings.
 //! - [`lww`]: last-writer-wins registers.
 //! - [`datatypes`]: PN-counters, and observed-remove sets and maps.
 //! - [`redis`]: strings, hashes, sets, sorted sets and lists, which Redis commands change.
@@ -14,25 +14,25 @@
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 //! use quorate_crdt::{
-//!     Action, CrdtExpiry, Limits, Operation, OperationBatch, VisibleValue, Value, ValueKind,
-//!     Write,
-//!     WriteContext,
+//!     Action, CrdtExpiry, Limits, Operation, OperationBatch, Value, ValueKind, VisibleValue,
+//!     Write, WriteContext,
 //! };
 //!
-//! let (rules, now_ms) = (ValueKind::Set.rules(), 1_800_000_000_000);
+//! let rules = ValueKind::Set.rules();
+//! let now_ms = 1_800_000_000_000;
 //! let mut last_counter = 0;
 //! let mut next_dot = || {
 //!     last_counter += 1;
 //!     DotRange::single(Dot { actor: Actor(7), counter: last_counter })
 //! };
 //!
-//! let mut here = Record::new();
+//! let mut record = Record::new();
 //! for element in ["milk", "eggs"] {
 //!     let add = Operation::Change { add: vec![element.to_owned()], remove: vec![] };
 //!     let operations = OperationBatch { operations: vec![add], ..OperationBatch::default() };
 //!     let write = Write { action: Action::Change(operations), context: None };
 //!     let inputs = WriteContext {
-//!         own: &here,
+//!         own: &record,
 //!         read: &Record::new(),
 //!         must_carry_read: false,
 //!         is_conditional: false,
@@ -48,18 +48,18 @@
 //!     // The replica merges this change and sends it to the other replicas.
 //!     let change = rules.change(&write, inputs, &mut next_dot).unwrap();
 //!     assert_eq!(change.record.live().len(), 1);
-//!     here.merge(&change.record);
+//!     record.merge(&change.record);
 //! }
 //!
-//! let shown = rules.show(&here, now_ms).unwrap().unwrap();
-//! let both = Value::Set(["eggs", "milk"].map(String::from).into());
-//! assert_eq!(shown.content, VisibleValue::Crdt(both, CrdtExpiry::default()));
+//! let view = rules.show(&record, now_ms).unwrap().unwrap();
+//! let expected = Value::Set(["eggs", "milk"].map(String::from).into());
+//! assert_eq!(view.content, VisibleValue::Crdt(expected, CrdtExpiry::default()));
 //! ```
 //!
 //! # How a node uses this crate
 //!
 //! *Writes.* The vnode that creates the dots executes a [`Write`]: [`ValueSemantics::change`] takes
-//! what that vnode holds, and returns a delta. The vnode merges this delta and sends it to the
+//! that vnode's record and returns a delta. The vnode merges this delta and sends it to the
 //! other replicas. `change` calls the closure `next_dot` once for each new live value, after all
 //! checks that could reject the write.
 //!
@@ -69,15 +69,15 @@
 //! means that the write had no effect. The context of a client never removes anything by itself
 //! (rule R7), so `change` takes it as a [`CausalContext`].
 //!
-//! *Reads.* The coordinator merges whole records, and then asks [`ValueSemantics::show`] what the
-//! client sees. The context of the response is authenticated by `ContextKey::seal`.
+//! *Reads.* The coordinator merges whole records, and then calls [`ValueSemantics::show`] to get
+//! the client-visible value. `ContextKey::seal` authenticates the response's causal context.
 //!
 //! *Merges, hints, read repair, anti-entropy, tombstone garbage collection and missing-value
 //! checks* are the same for all kinds. They must not depend on how many live values a record has.
 //!
-//! *Maintenance.* Where a record may contain items that are no longer needed
-//! ([`ValueSemantics::dispensable`]), the node regularly asks all primaries. If all of them hold
-//! the same record, the node removes these items.
+//! *Maintenance.* If a record may contain obsolete items ([`ValueSemantics::dispensable`]), the
+//! node periodically queries all primaries, and prunes the items once they all hold the same
+//! record.
 //!
 //! *Actor ids.* An actor continues from its own total. A vnode may get back a value that it wrote
 //! under its current actor id, by `restore` or by the repair of a corrupt record. That value may
@@ -87,8 +87,7 @@
 //! *Expiry times.* Each sibling has its own. A counter, set or map has one for all its
 //! items: a sibling without a payload.
 //!
-//! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
-//! why values are stored in this way.
+//! The crate is pure: it uses no clock, randomness or I/O. Decision 23 explains the storage design.
 
 mod base;
 pub mod datatypes;
@@ -104,7 +103,7 @@ use quorate_causal::{Digest, DotSet, Record, Sibling};
 
 pub use base::context::CausalContext;
 pub use base::difference::DeltaOverflow;
-use base::expiry::is_over;
+use base::expiry::has_expired;
 pub use base::expiry::{CrdtExpiry, ExpiryRule, ExpiryUpdate};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
@@ -131,22 +130,22 @@ pub use quorate_redis::{Budget, KeyCommand, Reply};
 /// The kind of the values in a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ValueKind {
-    /// Whole values. Concurrent ones stay as siblings.
+    /// Opaque values. Concurrent writes are kept as siblings.
     MultiValue,
-    /// Whole values, of which the last writer wins.
+    /// Opaque values. The last writer wins.
     Lww,
-    /// Numbers that clients add to.
+    /// PN-counters.
     Counter,
-    /// Sets of texts.
+    /// Observed-remove sets of strings.
     Set,
-    /// Maps of fields, each with a value of its own kind.
+    /// Observed-remove maps of typed fields.
     Map,
     /// Strings, hashes, sets, sorted sets and lists, which clients change by Redis commands.
     Redis,
 }
 
 impl ValueKind {
-    /// How values of this kind behave.
+    /// Returns the read and write semantics of this kind.
     #[must_use]
     pub fn rules(self) -> &'static dyn ValueSemantics {
         match self {
@@ -160,11 +159,11 @@ impl ValueKind {
     }
 }
 
-/// The format of a payload, which its first bytes name. A replica cannot ask the bucket instead,
-/// because it also stores and compares the records of buckets that it does not know yet.
+/// Detects a payload's format from its first bytes. The bucket's kind cannot be used, because a
+/// replica also stores and compares records of buckets that it does not know yet.
 fn format_of(payload: &[u8]) -> &'static dyn Format {
     match payload {
-        // This prefix begins with the format of CRDT items, so it must come first.
+        // The LWW prefix starts with `datatypes::FORMAT`, so it must be tested first.
         _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
         [datatypes::FORMAT, ..] => &datatypes::ItemFormat,
         [redis::FORMAT, ..] => &redis::Redis,
@@ -172,8 +171,8 @@ fn format_of(payload: &[u8]) -> &'static dyn Format {
     }
 }
 
-/// The format of the payloads in a record. An expiry time has no payload.
-fn format_in(record: &Record) -> &'static dyn Format {
+/// Detects the payload format of a record, skipping expiry entries, which have no payload.
+fn record_format(record: &Record) -> &'static dyn Format {
     let first = record.live().iter().find(|s| !s.is_expiry());
     format_of(first.map_or(&[], |first| &first.payload))
 }
@@ -200,8 +199,8 @@ pub fn totals_bytes(items: &[Sibling]) -> usize {
         .sum()
 }
 
-/// The only value of a record, if it is a whole value with its data: the value of a register, of a
-/// put of kind `lww`, or a Redis string. The record may also have an expiry time.
+/// Returns the record's only value, if that is a multi-value or `lww` put or a Redis string, and
+/// still has its data. The record may also have an expiry entry.
 #[must_use]
 pub fn sole_value(record: &Record) -> Option<&Sibling> {
     let value = match record.live() {
@@ -213,9 +212,9 @@ pub fn sole_value(record: &Record) -> Option<&Sibling> {
     header_bytes.map(|_| value)
 }
 
-/// The record without the data of its [sole value](sole_value). It still has the dots, tombstones,
-/// timestamps and expiry times. So a write that replaces the value makes the same change to both.
-/// No client and no other replica may get it. `None` if the record has no sole value.
+/// Returns the record without the data of its [sole value](sole_value), or `None` if it has no sole
+/// value. The header keeps all dots, tombstones, timestamps and expiry times, so an overwrite
+/// computes the same delta from it. Never send it to a client or another replica.
 #[must_use]
 pub fn header_of(record: &Record) -> Option<Record> {
     let value = sole_value(record)?;
@@ -226,20 +225,23 @@ pub fn header_of(record: &Record) -> Option<Record> {
 /// Whether a change adds a value to a record. An item that only records a removal does not count.
 #[must_use]
 pub fn adds_value(record: &Record, change: &Record) -> bool {
-    let mut live = change.live().iter();
-    live.any(|s| record.find(s.range.dot).is_none() && !is_removal(&s.payload))
+    change
+        .live()
+        .iter()
+        .any(|s| record.find(s.range.dot).is_none() && !is_removal(&s.payload))
 }
 
-/// The payload of an expired value without its data. It still hides what the value has replaced.
-/// `None` if it has no data, or if other replicas must confirm the expiry first.
+/// Strips the data from an expired value's payload. The result still shadows the values that it
+/// replaced. `None` if there is no data, or if other replicas must confirm the expiry first.
 #[must_use]
 pub fn without_data(payload: &[u8]) -> Option<Bytes> {
     format_of(payload).without_data(payload)
 }
 
-/// Whether a replica may delete expired data of this record without asking other replicas.
+/// Whether a replica may delete this record's expired data without confirmation from other
+/// replicas.
 #[must_use]
-pub fn may_delete_data_alone(record: &Record) -> bool {
+pub fn may_strip_without_confirmation(record: &Record) -> bool {
     let mut values = record.live().iter().filter(|value| !value.is_expiry());
     values.any(|value| without_data(&value.payload).is_some())
 }
@@ -253,50 +255,50 @@ pub fn without_confirmed_data(
     expired: &DotSet,
     saved_min: usize,
 ) -> Option<Record> {
-    format_in(record).without_confirmed_data(record, expired, saved_min)
+    record_format(record).without_confirmed_data(record, expired, saved_min)
 }
 
 /// Whether the data of a value in this record was deleted, because the value had expired.
 #[must_use]
 pub fn is_missing_data(record: &Record) -> bool {
-    record.live().iter().any(value_lacks_data)
+    record.live().iter().any(is_stripped)
 }
 
-fn value_lacks_data(value: &Sibling) -> bool {
+fn is_stripped(value: &Sibling) -> bool {
     format_of(&value.payload).is_missing_data(value)
 }
 
-/// The digest by which replicas compare a record. It extends [`Record::digest`] by the dots of the
-/// values that lack their data. So a copy without the data differs from a complete one.
+/// Returns the digest that replicas compare. It extends [`Record::digest`] with the dots of values
+/// whose data was deleted, so that a stripped record differs from a complete one.
 #[must_use]
 pub fn compared_digest(record: &Record) -> Digest {
-    let lacking = record.live().iter().filter(|value| value_lacks_data(value));
+    let lacking = record.live().iter().filter(|value| is_stripped(value));
     let dots: DotSet = lacking.map(|value| value.range.dot).collect();
     record.digest().lacking(&dots)
 }
 
-/// Deletes the data from `merged` that `copy` lacks. `copy` is one of the records that were merged.
-/// A value keeps its data if it has not expired at time `at_ms`, or if it has a later expiry time
-/// than at the deletion.
-pub fn repeat_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
+/// Reapplies the deletion of expired data in `copy`, one of the merge's inputs, to `merged`. A
+/// value keeps its data if it is unexpired at `at_ms`, or if its expiry was extended after the
+/// deletion.
+pub fn reapply_data_deletion(merged: &mut Record, copy: &Record, at_ms: u64) {
     let mut live = Vec::with_capacity(merged.live().len());
     for (value, end_ms) in merged.ends() {
         let mut value = value.clone();
-        if let Some(rest) = copy.find(value.range.dot)
-            && value_lacks_data(rest)
-            && let Some(deleted_ms) = format_of(&rest.payload).expiry_at_deletion_ms(rest)
-            && is_over(end_ms, at_ms.min(deleted_ms))
+        if let Some(stripped) = copy.find(value.range.dot)
+            && is_stripped(stripped)
+            && let Some(deleted_ms) = format_of(&stripped.payload).expiry_at_deletion_ms(stripped)
+            && has_expired(end_ms, at_ms.min(deleted_ms))
         {
-            value.payload = rest.payload.clone();
+            value.payload = stripped.payload.clone();
         }
         live.push(value);
     }
     *merged = Record::from_parts(live, merged.tombstones().clone());
 }
 
-/// Whether an expired value in this record must stay, because it hides others. The others are
-/// [dispensable](Rules::dispensable).
+/// Whether an expired value in this record must be retained because it shadows other values, which
+/// are [prunable](ValueSemantics::dispensable).
 #[must_use]
 pub fn hides_others(record: &Record) -> bool {
-    format_in(record).hides_others(record)
+    record_format(record).hides_others(record)
 }

@@ -1,7 +1,7 @@
 //! Last-writer-wins (LWW) registers, like Cassandra's cells: buckets of kind `lww`.
 //!
 //! Each write replaces all values that its coordinator has, like a put with their context. Of two
-//! concurrent writes, the one with the later [`Timestamp`] is shown. A delete is a write without a
+//! concurrent writes, the one with the later [`Timestamp`] wins. A delete is a write without a
 //! value, and is ordered in the same way (rule R10). The caller encodes the value.
 //!
 //! A payload has `PREFIX`, the timestamp, and then 0 for a delete, or 1 and the value.
@@ -18,10 +18,10 @@ use crate::base::timestamp::Timestamp;
 use crate::base::whole;
 use crate::base::write::{Action, Change, NewValue, NextDot, Write, WriteContext, WriteError};
 
-/// The first bytes of each payload: the format of CRDT items, and a type that none of them has.
+/// The payload prefix: the format byte of CRDT items, and an item type reserved for LWW values.
 pub(crate) const PREFIX: [u8; 2] = [1, 22];
 
-/// The rules of the kind `lww`.
+/// The [`ValueSemantics`] of `lww` buckets.
 #[derive(Debug)]
 pub(crate) struct Lww;
 
@@ -29,7 +29,7 @@ impl ValueSemantics for Lww {
     fn properties(&self) -> KindProperties {
         KindProperties {
             is_ordered_by_time: true,
-            ..KindProperties::plain("lww")
+            ..KindProperties::with_defaults("lww")
         }
     }
 
@@ -55,7 +55,7 @@ impl ValueSemantics for Lww {
     }
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
-        let Some(value) = shown(record, now_ms)? else {
+        let Some(value) = visible_value(record, now_ms)? else {
             return Ok(None);
         };
         Ok(Some(RecordView {
@@ -65,7 +65,8 @@ impl ValueSemantics for Lww {
     }
 
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
-        Ok(Vec::from_iter(shown(record, now_ms)?.map(|one| one.dot)))
+        let value = visible_value(record, now_ms)?;
+        Ok(value.into_iter().map(|value| value.dot).collect())
     }
 
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
@@ -78,7 +79,7 @@ impl ValueSemantics for Lww {
     }
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
-        Ok(shown(record, now_ms)?.is_some())
+        Ok(visible_value(record, now_ms)?.is_some())
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
@@ -110,7 +111,7 @@ impl Format for Lww {
     }
 }
 
-/// The value that is shown.
+/// The winning write of a last-writer-wins register.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LwwWinner {
     /// The dot of its write.
@@ -120,21 +121,23 @@ pub struct LwwWinner {
     /// The value that was passed to [`change`]. `None` if the last write was a delete, or
     /// if the value has expired and its data was deleted.
     pub value: Option<Bytes>,
-    /// When the value expires. An expired value counts like a delete: it still hides earlier ones.
+    /// When the value expires. Like a delete, an expired value still shadows earlier writes.
     pub expiry: Expiry,
 }
 
-/// The last write in a record, if there is any.
+/// Returns the winning write in a record, if any.
 ///
 /// # Errors
-/// If the record does not belong to such a bucket.
+/// If the record does not belong to an `lww` bucket.
 pub fn latest(record: &Record) -> Result<Option<LwwWinner>, DecodeError> {
     let mut latest: Option<LwwWinner> = None;
     for sibling in record.live() {
         let (timestamp, value) = decode(&sibling.payload)?;
         let dot = sibling.range.dot;
-        let is_later = |last: &LwwWinner| (timestamp, dot) > (last.timestamp, last.dot);
-        if latest.as_ref().is_none_or(is_later) {
+        if latest
+            .as_ref()
+            .is_none_or(|last| (timestamp, dot) > (last.timestamp, last.dot))
+        {
             latest = Some(LwwWinner {
                 dot,
                 timestamp,
@@ -146,9 +149,9 @@ pub fn latest(record: &Record) -> Result<Option<LwwWinner>, DecodeError> {
     Ok(latest)
 }
 
-/// The value that clients see. `None` if the key was never written, if the latest write was a
-/// delete, or if its value has expired.
-fn shown(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeError> {
+/// Returns `None` if the key was never written, the latest write was a delete, or its value has
+/// expired.
+fn visible_value(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeError> {
     let last = latest(record)?.filter(|last| !last.expiry.is_over(now_ms));
     Ok(last.and_then(|last| {
         Some(OpaqueValue {
@@ -159,27 +162,28 @@ fn shown(record: &Record, now_ms: u64) -> Result<Option<OpaqueValue>, DecodeErro
     }))
 }
 
-/// The change that a client's write makes: a put, or a delete if `new` is `None`.
+/// Computes the delta of a client's put, or of a delete if `new` is `None`.
 ///
-/// The change replaces all values that the read before it has found. So it includes the tombstones
-/// of that read, too. Perhaps only one replica has them so far.
+/// The delta replaces all values that the pre-read found. It also includes the pre-read's
+/// tombstones, which may exist on only one replica so far.
 fn put(
     new: Option<&NewValue>,
     context: Option<&CausalContext>,
     inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, WriteError> {
-    let all = inputs.merged();
+    let merged = inputs.merged();
     let value = match new {
         None => None,
         Some(new) => {
-            let replaced = shown(&all, inputs.now_ms)?;
-            let replaced = replaced.into_iter().map(|value| value.expires_ms);
-            Some((&new.payload[..], new.expiry.of_new_value(replaced)))
+            let replaced = visible_value(&merged, inputs.now_ms)?
+                .into_iter()
+                .map(|value| value.expires_ms);
+            Some((&new.payload[..], new.expiry.for_new_value(replaced)))
         }
     };
     let now_ms = inputs.now_ms.max(inputs.not_before_ms);
-    let mut record = change(value, &all, context, now_ms, next_dot)?;
+    let mut record = change(value, &merged, context, now_ms, next_dot)?;
     if !inputs.read.tombstones().is_empty() {
         record.merge(&Record::from_parts(
             Vec::new(),
@@ -189,13 +193,12 @@ fn put(
     Ok(record.into())
 }
 
-/// The change that a put makes, or a delete if `value` is `None`. The vnode that creates the dot
-/// merges this change, and so do the other replicas. `own` is the record of that vnode, merged with
-/// the records that the coordinator has read, if any. `context` is what the client has read, if it
-/// sent a context.
+/// Computes the delta of a put, or of a delete if `value` is `None`. `own` is the record of the
+/// vnode that creates the dot, merged with the pre-read result, if any. `context` is the client's
+/// causal context. That vnode and all other replicas merge the delta.
 ///
 /// # Errors
-/// If the stored record is invalid. Then no dot is created.
+/// If the stored record is invalid. No dot is created in that case.
 pub fn change(
     value: Option<(&[u8], Expiry)>,
     own: &Record,
@@ -221,24 +224,24 @@ pub fn change(
     Ok(Record::from_parts(vec![written], removed))
 }
 
-/// A change that removes everything that no replica needs any more: all values that are not shown.
-/// The change also contains the shown value. With `agreed`, it also removes a delete that is a day
-/// old, and a value that has expired a day ago. Set `agreed` only if all primaries durably hold
-/// exactly the live dots of this record.
+/// Returns a delta that contains the winning write and removes all shadowed values. If `agreed`, it
+/// also removes the winner once that has been deleted or expired for a day. Pass `true` only if all
+/// primaries durably hold exactly the live dots of this record.
 ///
 /// # Errors
-/// If the record does not belong to such a bucket.
+/// If the record does not belong to an `lww` bucket.
 pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, DecodeError> {
     let Some(last) = latest(record)? else {
         return Ok(Record::new());
     };
     let deleted_ms = last.value.is_none().then_some(last.timestamp.ms);
     let ended_ms = last.expiry.at_ms().or(deleted_ms);
-    let is_over =
+    let is_past_retention =
         agreed && ended_ms.is_some_and(|ms| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms);
-    let (mut live, mut removed) = (Vec::new(), DotSet::new());
+    let mut live = Vec::new();
+    let mut removed = DotSet::new();
     for sibling in record.live() {
-        if sibling.range.dot != last.dot || is_over {
+        if sibling.range.dot != last.dot || is_past_retention {
             removed.insert_range(sibling.range);
         } else {
             live.push(sibling.clone());
@@ -251,7 +254,7 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
     }
 }
 
-/// The payload of a write. `value` is `None` for a delete.
+/// Encodes the payload of a write. `value` is `None` for a delete.
 fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
     let mut out = BytesMut::from(&PREFIX[..]);
     timestamp.put(&mut out);
@@ -261,8 +264,8 @@ fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
 }
 
 fn decode(payload: &[u8]) -> Result<(Timestamp, Option<&[u8]>), DecodeError> {
-    let other = DecodeError::NotCanonical("value type mismatch in LWW bucket");
-    let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(other)?);
+    let mismatch = DecodeError::NotCanonical("value type mismatch in LWW bucket");
+    let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(mismatch)?);
     let timestamp = Timestamp::read(&mut reader)?;
     match reader.bytes(reader.remaining() as u64)? {
         [0] => Ok((timestamp, None)),

@@ -1,5 +1,5 @@
-//! Multi-value registers, as in Dynamo: buckets of kind `multi-value`. Concurrent values stay as
-//! siblings.
+//! Multi-value registers, as in Dynamo: buckets of kind `multi-value`. Concurrent values are kept
+//! as siblings.
 //!
 //! A put removes exactly the values that its client has read, and adds its own (rule R8).
 
@@ -15,11 +15,11 @@ use crate::base::write::{
     Action, Change, Limits, NewValue, NextDot, Write, WriteContext, WriteError,
 };
 
-/// The maximum number of siblings that a response shows. After merges, a record may have more. A
-/// client sees the others once it has replaced the first ones.
+/// The maximum number of siblings in a response. Merges can leave a record with more, which become
+/// visible once a client has replaced the first ones.
 pub const SIBLINGS_SHOWN_MAX: usize = 1024;
 
-/// The rules of the kind `multi-value`. A payload is the value, as the caller has encoded it.
+/// The [`ValueSemantics`] of `multi-value` buckets. A payload is the caller's encoded value.
 #[derive(Debug)]
 pub(crate) struct MultiValue;
 
@@ -27,7 +27,7 @@ impl ValueSemantics for MultiValue {
     fn properties(&self) -> KindProperties {
         KindProperties {
             has_siblings: true,
-            ..KindProperties::plain("multi-value")
+            ..KindProperties::with_defaults("multi-value")
         }
     }
 
@@ -71,15 +71,16 @@ impl ValueSemantics for MultiValue {
 
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
         let digest = Record::digest_of(record, now_ms)?;
-        // Most values have no expiry time. Only if all have one, the record may show none of them.
-        let has_value = Record::expiries_of(record)?.is_empty() || digest != Digest::of_nothing();
+        // Most values have no expiry time, so the record can be empty only if all of its values
+        // expired.
+        let has_value = Record::expiries_of(record)?.is_empty() || digest != Digest::empty();
         Ok(has_value.then_some(digest))
     }
 }
 
 impl Format for MultiValue {
     fn header_bytes(&self, payload: &[u8]) -> Option<usize> {
-        // Shorter payloads stand for expiry times and for deleted data.
+        // Shorter payloads represent expiry entries and deleted data.
         Some(NO_DATA.len() + 1).filter(|len| *len <= payload.len())
     }
 
@@ -111,15 +112,15 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
     record.live().iter().filter(move |s| !s.is_expired(now_ms))
 }
 
-/// The change that a put makes. Without values, the change of a delete.
+/// Computes the delta of a put, or of a delete if `values` is empty.
 ///
-/// It removes what the client has seen. Without a context, it removes everything that the read
-/// before it has found. So does a conditional put, because the condition was true for these values.
-/// These puts also store the tombstones that the read found, because a single replica may have
-/// them. If they were lost with that replica, a deleted value would come back beside the new one.
+/// The delta removes the values in the client's context. A put without a context removes all values
+/// that the pre-read found, and so does a conditional put, whose condition held for those values.
+/// Both also store the pre-read's tombstones, which may exist on only one replica. If that replica
+/// were lost, a deleted value would reappear next to the new one.
 ///
-/// Any other put keeps values of the read, so it leaves out the tombstones of the read. Otherwise a
-/// tombstone could reach a replica before the value that replaced the removed one.
+/// Any other put leaves values of the pre-read in place, so it omits the pre-read's tombstones.
+/// Otherwise a tombstone could reach a replica before the value that replaced the removed one.
 fn put(
     values: &[NewValue],
     context: Option<&CausalContext>,
@@ -140,17 +141,17 @@ fn put(
         removed.join(read.tombstones());
     }
     if !values.is_empty() {
-        // A put without a context replaces the values that this vnode has now, in the same step in
-        // which it gets its dot. If it also removed values that arrive later, two concurrent puts
-        // could remove each other.
+        // A put without a context replaces this vnode's current values atomically with creating its
+        // dot. If it also removed values that arrive later, two concurrent puts could remove each
+        // other.
         if context.is_none() {
             let replaced = read.live().iter().chain(own.live());
             overwritten.extend(replaced.map(|value| value.range.dot));
         }
-        // Every put removes the values that have expired here, unless the read has found an
-        // extension. No client is shown them any more, so no client could resolve them, and a key
-        // with frequent puts would exceed its limits. A value that the read has found replaced gets
-        // its tombstone together with its replacement.
+        // Every put removes locally expired values, unless the pre-read found an extension. Clients
+        // cannot see or resolve these values, so a frequently written key would otherwise exceed
+        // its limits. If the pre-read found a value replaced, its tombstone arrives with the
+        // replacement.
         let all = inputs.merged();
         for sibling in own.live() {
             let merged = all.find(sibling.range.dot);
@@ -159,22 +160,25 @@ fn put(
             }
         }
     }
-    // The limit applies to puts, because they accumulate siblings. A restore brings back as many as
-    // there were.
+    // Only ordinary puts accumulate siblings, so the limit applies to them. A restore recreates all
+    // siblings.
     if let [only] = values {
         check_siblings(own, inputs.limits, &removed, &only.payload)?;
     }
-    let replaced = || {
-        let live = own.live().iter().chain(read.live());
-        let live = live.filter(|s| removed.contains(s.range.dot) && !s.is_expired(now_ms));
-        live.map(|s| s.expiry.at_ms())
-    };
-    let live = values.iter().map(|new| Sibling {
-        range: next_dot(),
-        payload: new.payload.clone(),
-        expiry: new.expiry.of_new_value(replaced()),
-    });
-    let live = live.collect();
+    let replaced = own
+        .live()
+        .iter()
+        .chain(read.live())
+        .filter(|s| removed.contains(s.range.dot) && !s.is_expired(now_ms))
+        .map(|s| s.expiry.at_ms());
+    let live = values
+        .iter()
+        .map(|new| Sibling {
+            range: next_dot(),
+            payload: new.payload.clone(),
+            expiry: new.expiry.for_new_value(replaced.clone()),
+        })
+        .collect();
     Ok(Change {
         record: Record::from_parts(live, removed),
         overwritten,
@@ -182,8 +186,8 @@ fn put(
     })
 }
 
-/// Rejects a put that would leave too many siblings. A put that does not make things worse is
-/// accepted, because it may be the one that resolves the siblings.
+/// Rejects a put that would exceed the sibling limits. A put that does not increase their number or
+/// size is accepted, because it may be resolving the siblings.
 fn check_siblings(
     record: &Record,
     limits: Limits,
@@ -192,7 +196,8 @@ fn check_siblings(
 ) -> Result<(), WriteError> {
     let live = record.live();
     let kept = live.iter().filter(|s| !removed.contains(s.range.dot));
-    let (mut count, mut size) = (1, payload.len());
+    let mut count = 1;
+    let mut size = payload.len();
     for sibling in kept {
         count += 1;
         size += sibling.payload.len();

@@ -9,58 +9,54 @@ use tokio::task::JoinSet;
 use crate::http;
 use crate::record::{Key, Value, WriteHistory};
 
-/// How long nodes may take to converge. A region that was down for a minute needs some seconds.
+/// The convergence timeout. A region that was down for a minute needs a few seconds.
 const CONVERGED_MAX: Duration = Duration::from_secs(120);
 /// Number of keys that are read at the same time. Each is read from all nodes.
 const KEYS_AT_ONCE: usize = 12;
-/// Maximum number of faults in the error message. The first ones show what kind of fault it is.
+/// The maximum number of violations in the error message. The first few suffice for a diagnosis.
 const REPORTED_MAX: usize = 10;
 
 /// The value of one key on each node, by node number. `None` if the node gave no response.
 type NodeValues = BTreeMap<u16, Option<Value>>;
 
 /// Reads a key from all nodes, each from its own replica.
-async fn read(addresses: Vec<(u16, String)>, key: Key) -> (Key, NodeValues) {
-    let mut held = NodeValues::new();
+async fn read_replicas(addresses: Vec<(u16, String)>, key: Key) -> (Key, NodeValues) {
+    let mut values_by_node = NodeValues::new();
     for (node, address) in addresses {
-        held.insert(node, http::held(node, &address, &key).await);
+        values_by_node.insert(node, http::read_local_value(node, &address, &key).await);
     }
-    (key, held)
+    (key, values_by_node)
 }
 
 /// The reasons why a key has not converged. Empty if all nodes store the same value and no
 /// acknowledged write is missing.
-fn faults(record: &WriteHistory, key: &Key, held: &NodeValues) -> Vec<String> {
+fn violations(record: &WriteHistory, key: &Key, values_by_node: &NodeValues) -> Vec<String> {
     let mut found = Vec::new();
-    for (node, value) in held {
+    for (node, value) in values_by_node {
         match value {
             None => found.push(format!(
                 "{key}: failed to read the local replica on node-{node}"
             )),
             Some(value) => {
-                let faults = record.faults(key, value).into_iter();
+                let faults = record.violations(key, value).into_iter();
                 found.extend(faults.map(|fault| format!("{key}: node-{node} {fault}")));
             }
         }
     }
-    let mut values = held.values();
+    let mut values = values_by_node.values();
     let first = values.next();
     if found.is_empty() && values.any(|value| Some(value) != first) {
-        found.push(format!("{key}: replicas differ: {held:?}"));
+        found.push(format!("{key}: replicas differ: {values_by_node:?}"));
     }
     found
 }
 
 /// Reads keys from all nodes. Returns the keys that have not converged, with the reasons.
-async fn pending(
+async fn unconverged_keys(
     record: &WriteHistory,
     cluster: &Cluster,
     keys: impl IntoIterator<Item = Key>,
 ) -> BTreeMap<Key, Vec<String>> {
-    let addresses = |key: &Key| -> Vec<_> {
-        let nodes = key.regions().iter().flat_map(|region| region.nodes());
-        nodes.map(|node| (node, cluster.address(node))).collect()
-    };
     let mut keys = keys.into_iter();
     let mut reads = JoinSet::new();
     let mut pending = BTreeMap::new();
@@ -68,12 +64,18 @@ async fn pending(
         while reads.len() < KEYS_AT_ONCE
             && let Some(key) = keys.next()
         {
-            reads.spawn(read(addresses(&key), key));
+            let addresses = key
+                .regions()
+                .iter()
+                .flat_map(|region| region.nodes())
+                .map(|node| (node, cluster.address(node)))
+                .collect();
+            reads.spawn(read_replicas(addresses, key));
         }
-        let Some(Ok((key, held))) = reads.join_next().await else {
+        let Some(Ok((key, values))) = reads.join_next().await else {
             return pending;
         };
-        let faults = faults(record, &key, &held);
+        let faults = violations(record, &key, &values);
         if !faults.is_empty() {
             pending.insert(key, faults);
         }
@@ -81,21 +83,21 @@ async fn pending(
 }
 
 /// Waits until every node stores all acknowledged writes and all nodes store the same values. No
-/// write may be in progress. Calls `progress` with the number of converged keys and the number of
-/// all keys. Returns the time that it took.
+/// write may be in progress. Calls `progress` with the converged and total key counts. Returns the
+/// elapsed time.
 ///
 /// # Errors
 /// Lists the missing writes, if the nodes have not converged after [`CONVERGED_MAX`].
-pub(crate) async fn converged(
+pub(crate) async fn wait_for_convergence(
     record: &WriteHistory,
     cluster: &Cluster,
     mut progress: impl FnMut(usize, usize),
 ) -> Result<Duration, String> {
     let began = Instant::now();
     let all = record.keys();
-    let mut left = all.clone();
+    let mut remaining = all.clone();
     loop {
-        let found = pending(record, cluster, left).await;
+        let found = unconverged_keys(record, cluster, remaining).await;
         progress(all.len() - found.len(), all.len());
         if found.is_empty() {
             return Ok(began.elapsed());
@@ -109,7 +111,7 @@ pub(crate) async fn converged(
             let waited = CONVERGED_MAX.as_secs();
             return Err(format!("not converged after {waited} s:\n  {listed}"));
         }
-        left = found.into_keys().collect();
+        remaining = found.into_keys().collect();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

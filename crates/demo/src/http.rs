@@ -1,9 +1,9 @@
-//! Reads the copy of a single node over HTTP.
+//! Reads a single node's local replica over HTTP.
 //!
-//! HTTP does not pass through the simulated links, so a response shows the current state. With
-//! `r=one` the node responds from its own replica. A quorum read would trigger read repair, and so
-//! remove the differences that this check looks for. If the node's own replica rejects or is slow,
-//! the node asks another replica. Such a response does not count.
+//! HTTP bypasses the simulated links, so a response shows the node's current state. With `r=one`,
+//! the node responds from its own replica, whereas a quorum read would trigger read repair and
+//! erase the differences that the check looks for. If the local replica rejects the read or is
+//! slow, the node falls back to another replica. Such a response is discarded.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -14,12 +14,12 @@ use crate::record::{DataType, Key, Value};
 
 struct Response {
     status: u16,
-    /// The explanation of the request, if the request asked for one.
+    /// The `quorate-explain` header, if the request had `explain=true`.
     explanation: Option<Json>,
     body: String,
 }
 
-/// `None` if the node did not respond.
+/// Sends a GET request. Returns `None` if the node did not respond.
 fn get(url: &str) -> Option<Response> {
     static AGENT: OnceLock<ureq::Agent> = OnceLock::new();
     let mut response = AGENT
@@ -28,7 +28,7 @@ fn get(url: &str) -> Option<Response> {
         .call()
         .ok()?;
     let body = response.body_mut().read_to_vec().ok()?;
-    // The record converts values that are not UTF-8 in the same way.
+    // The write history converts invalid UTF-8 in the same way.
     let body = String::from_utf8_lossy(&body).into_owned();
     let explanation = response.headers().get("quorate-explain");
     Some(Response {
@@ -45,20 +45,22 @@ pub(crate) async fn is_ok(url: String) -> bool {
 }
 
 /// The value that a node's own replica stores for a key. `None` if that replica did not respond.
-pub(crate) async fn held(node: u16, address: &str, key: &Key) -> Option<Value> {
-    let (path, kind) = (key.path(), key.kind);
+pub(crate) async fn read_local_value(node: u16, address: &str, key: &Key) -> Option<Value> {
+    let path = key.path();
+    let kind = key.kind;
     let options = "r=one&sloppy=false&timeout=2s&explain=true";
     let url = format!("http://{address}/v1/buckets/{path}?{options}");
-    let response = tokio::task::spawn_blocking(move || get(&url)).await;
-    let response = response.ok()??;
-    if !is_own(&response.explanation?, &format!("node-{node}")) {
+    let response = tokio::task::spawn_blocking(move || get(&url))
+        .await
+        .ok()??;
+    if !is_from_local_replica(&response.explanation?, &format!("node-{node}")) {
         return None;
     }
-    value(kind, response.status, &response.body)
+    parse_value(kind, response.status, &response.body)
 }
 
 /// Whether this node's replica returned the record, and no other replica did.
-fn is_own(explanation: &Json, node: &str) -> bool {
+fn is_from_local_replica(explanation: &Json, node: &str) -> bool {
     let list = |json: &Json| json.as_array().cloned().unwrap_or_default();
     let mut replicas = list(&explanation["replicas"]);
     replicas.retain(|replica| {
@@ -68,20 +70,24 @@ fn is_own(explanation: &Json, node: &str) -> bool {
     matches!(&replicas[..], [only] if only["node"] == node)
 }
 
-fn value(kind: DataType, status: u16, body: &str) -> Option<Value> {
+fn parse_value(kind: DataType, status: u16, body: &str) -> Option<Value> {
     match (kind, status) {
-        (_, 404) => Some(kind.nothing()),
+        (_, 404) => Some(kind.empty_value()),
         (DataType::MultiValue, 200) => Some(Value::Texts(BTreeSet::from([body.to_owned()]))),
         (DataType::MultiValue, 300) => {
             let document: Json = serde_json::from_str(body).ok()?;
-            let siblings = document["siblings"].as_array()?.iter();
-            let texts = siblings.map(|sibling| sibling["value"].as_str().map(str::to_owned));
+            let texts = document["siblings"]
+                .as_array()?
+                .iter()
+                .map(|sibling| sibling["value"].as_str().map(str::to_owned));
             Some(Value::Texts(texts.collect::<Option<_>>()?))
         }
         (DataType::Set, 200) => {
             let document: Json = serde_json::from_str(body).ok()?;
-            let elements = document["value"].as_array()?.iter();
-            let texts = elements.map(|element| element.as_str().map(str::to_owned));
+            let texts = document["value"]
+                .as_array()?
+                .iter()
+                .map(|element| element.as_str().map(str::to_owned));
             Some(Value::Texts(texts.collect::<Option<_>>()?))
         }
         (DataType::Counter, 200) => {
@@ -100,8 +106,8 @@ mod tests {
 
     #[test]
     fn only_a_nodes_own_replica_counts() {
-        let replica = |node: &str, said: &str| {
-            let steps = [json!({"kind": "read_sent"}), json!({"kind": said})];
+        let replica = |node: &str, kind: &str| {
+            let steps = [json!({"kind": "read_sent"}), json!({"kind": kind})];
             json!({"node": node, "steps": steps})
         };
         let cases = [
@@ -112,12 +118,16 @@ mod tests {
         for ((first, second), expected) in cases {
             let replicas = [replica("node-1", first), replica("node-2", second)];
             let explanation = json!({ "replicas": replicas });
-            assert_eq!(is_own(&explanation, "node-1"), expected, "{explanation}");
+            assert_eq!(
+                is_from_local_replica(&explanation, "node-1"),
+                expected,
+                "{explanation}"
+            );
         }
     }
 
     #[test]
-    fn responses_are_read() {
+    fn responses_are_parsed() {
         let texts = |all: &[&str]| Value::Texts(all.iter().map(|text| (*text).into()).collect());
         let siblings = r#"{"siblings": [{"value": "a"}, {"value": "b"}]}"#;
         let cases = [
@@ -144,7 +154,7 @@ mod tests {
             (DataType::Set, 503, "", None),
         ];
         for (kind, status, body, expected) in cases {
-            assert_eq!(value(kind, status, body), expected, "{status} {body}");
+            assert_eq!(parse_value(kind, status, body), expected, "{status} {body}");
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A demo of multi-region replication and failover: three regions on one machine, with three node
 //! processes and some clients each. The links between the regions are simulated.
 //!
-//! [`mod@chapters`] runs the scenario. Each chapter prints figures that are measured while the
-//! viewer watches. [`record`] stores the outcome of every write as its client saw it. [`check`]
-//! compares these outcomes with the data on each node.
+//! [`mod@chapters`] runs the scenario, and each chapter prints live measurements. [`record`] stores
+//! the outcome of every write as its client saw it, and [`check`] compares these outcomes with the
+//! data on each node.
 
 mod chapters;
 mod check;
@@ -58,7 +58,8 @@ fn main() -> ExitCode {
         .build()
         .expect("failed to create runtime");
     runtime.block_on(async {
-        // Listen before any process starts, because a signal would otherwise leave it running.
+        // Install the handlers first, because a signal would otherwise leave node processes
+        // running.
         let signal = stop_signal();
         tokio::select! {
             result = run(&args) => match result {
@@ -68,7 +69,7 @@ fn main() -> ExitCode {
                     ExitCode::FAILURE
                 }
             },
-            // The scenario owns all processes and their data. It has been dropped here.
+            // Cancelling `run` has dropped the scenario, which owns all processes and their data.
             code = signal => {
                 eprintln!("Stopped all nodes and removed their data.");
                 ExitCode::from(code)
@@ -77,8 +78,8 @@ fn main() -> ExitCode {
     })
 }
 
-/// Starts to listen for signals that end the demo. The future resolves to the exit code for the
-/// signal.
+/// Installs handlers for the termination signals. The future resolves to the exit code for the
+/// signal received.
 fn stop_signal() -> impl Future<Output = u8> {
     let listen = |kind| signal(kind).expect("failed to install signal handler");
     let mut interrupt = listen(SignalKind::interrupt());
@@ -99,12 +100,12 @@ async fn run(args: &Args) -> Result<(), String> {
     let view = View::new(args.check);
     let mut scenario = Scenario::new(view, args.fast || args.check);
     if let Err(error) = scenario.begin().await {
-        keep_logs(&scenario, &args.out);
+        save_logs(&scenario, &args.out);
         return Err(error);
     }
-    let result = chapters(&mut scenario, args.chapter).await;
+    let result = run_chapters(&mut scenario, args.chapter).await;
     if result.is_err() {
-        keep_logs(&scenario, &args.out);
+        save_logs(&scenario, &args.out);
     }
     let lost = if result.is_ok() {
         "0"
@@ -116,7 +117,7 @@ async fn run(args: &Args) -> Result<(), String> {
     scenario
         .report
         .add("cross-region traffic (MB)", format!("{bytes:.1}"));
-    scenario.report.totals(totals, lost);
+    scenario.report.add_totals(totals, lost);
     scenario.view.print_line("");
     for line in scenario.report.table().lines() {
         scenario.view.print_line(line);
@@ -131,7 +132,7 @@ async fn run(args: &Args) -> Result<(), String> {
     result.and(written)
 }
 
-async fn chapters(scenario: &mut Scenario, chapter: Option<u8>) -> Result<(), String> {
+async fn run_chapters(scenario: &mut Scenario, chapter: Option<u8>) -> Result<(), String> {
     for number in chapters::selected(chapter) {
         chapters::run(scenario, number).await?;
     }
@@ -141,21 +142,23 @@ async fn chapters(scenario: &mut Scenario, chapter: Option<u8>) -> Result<(), St
         .await
 }
 
-/// Keeps the logs of the nodes for the analysis of a failure. Each failure gets its own directory.
-fn keep_logs(scenario: &Scenario, out: &Path) {
+/// Saves the node logs for debugging, in a separate directory per failure.
+fn save_logs(scenario: &Scenario, out: &Path) {
     let to = out.join(format!("failure-{}", std::process::id()));
-    let copy = || {
-        fs::create_dir_all(&to)?;
-        for entry in fs::read_dir(scenario.regions.cluster.dir())? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|end| end == "log") {
-                fs::copy(&path, to.join(path.file_name().unwrap_or_default()))?;
-            }
-        }
-        Ok::<(), std::io::Error>(())
-    };
-    scenario.view.print_line(match copy() {
+    let result = copy_logs(scenario.regions.cluster.dir(), &to);
+    scenario.view.print_line(match result {
         Ok(()) => format!("Node logs saved to {}.", to.display()),
         Err(error) => format!("Failed to copy node logs to {to:?}: {error}"),
     });
+}
+
+fn copy_logs(from: impl AsRef<Path>, to: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            fs::copy(&path, to.join(path.file_name().unwrap_or_default()))?;
+        }
+    }
+    Ok(())
 }

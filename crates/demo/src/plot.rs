@@ -11,8 +11,7 @@ use crate::samples::{Point, Series, format_ms, median};
 
 const WIDTH: u32 = 1000;
 const HEIGHT: u32 = 640;
-/// Width of the column with the region names. It is to the right of the chart, so that no name
-/// covers a line.
+/// The width of the legend, which is to the right of the chart so that it covers no data.
 const NAMES_WIDTH: u32 = 120;
 
 const FONT: &str = "sans-serif";
@@ -49,49 +48,53 @@ fn draw(series: &Series, text: &mut String) -> DrawResult {
     area.fill(&WHITE)?;
     let (above, below) = area.split_vertically(HEIGHT / 2);
     let latency = series.latency.iter().map(|(region, points)| {
-        let typical = |all: &[f64]| median(all.iter().copied());
-        (*region, by_second(points, typical))
+        (
+            *region,
+            aggregate_per_second(points, |values| median(values.iter().copied())),
+        )
     });
     let title = "Write latency at local_quorum (median per second)";
-    panel(series, &above, title, "in", &latency.collect::<Vec<_>>())?;
+    draw_panel(series, &above, title, "in", &latency.collect::<Vec<_>>())?;
     let lag = series.lag.iter().map(|((_, to), points)| {
-        let most = |all: &[f64]| all.iter().copied().reduce(f64::max);
-        (*to, by_second(points, most))
+        (
+            *to,
+            aggregate_per_second(points, |values| values.iter().copied().reduce(f64::max)),
+        )
     });
     let title = "Replication lag per region pair (maximum per second)";
-    panel(series, &below, title, "to", &lag.collect::<Vec<_>>())?;
+    draw_panel(series, &below, title, "to", &lag.collect::<Vec<_>>())?;
     area.present()?;
     Ok(())
 }
 
 /// Reduces the points of each second to one. Seconds without measurements have no point.
-fn by_second(points: &[Point], one: impl Fn(&[f64]) -> Option<f64>) -> Vec<Point> {
+fn aggregate_per_second(points: &[Point], reduce: impl Fn(&[f64]) -> Option<f64>) -> Vec<Point> {
     let mut seconds: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
-    for (at, ms) in points {
-        seconds.entry(*at as u64).or_default().push(*ms);
+    for (time, ms) in points {
+        seconds.entry(*time as u64).or_default().push(*ms);
     }
-    let seconds = seconds.iter();
     seconds
-        .filter_map(|(second, all)| Some((*second as f64 + 0.5, one(all)?)))
+        .iter()
+        .filter_map(|(second, all)| Some((*second as f64 + 0.5, reduce(all)?)))
         .collect()
 }
 
-fn panel(
+fn draw_panel(
     series: &Series,
     area: &Area<'_>,
     title: &str,
-    way: &str,
+    legend_prefix: &str,
     lines: &[RegionSeries],
 ) -> DrawResult {
     let points = || lines.iter().flat_map(|(_, points)| points);
     // Both panels have the same time axis.
     let all = series.latency.values().chain(series.lag.values()).flatten();
     let end = all.map(|point| point.0).fold(1.0, f64::max);
-    let least = points().map(|point| point.1).fold(f64::MAX, f64::min);
-    let most = points().map(|point| point.1).fold(1.0, f64::max);
-    let low = least.max(0.1) * 0.7;
+    let min_ms = points().map(|point| point.1).fold(f64::MAX, f64::min);
+    let max_ms = points().map(|point| point.1).fold(1.0, f64::max);
+    let low = min_ms.max(0.1) * 0.7;
     // The top of the logarithmic axis is reserved for the chapter titles.
-    let high = most * (most / low).powf(0.3);
+    let high = max_ms * (max_ms / low).powf(0.3);
     let (area, names) = area.split_horizontally(WIDTH - NAMES_WIDTH);
     let label = (FONT, 13).into_font().color(&INK);
     let mut chart = ChartBuilder::on(&area)
@@ -109,7 +112,7 @@ fn panel(
         .x_desc("seconds")
         .x_label_formatter(&|second| format!("{second:.0}"))
         .y_label_formatter(&|ms| {
-            // Further labels would overlap.
+            // Label only the ticks that start with 1, 2 or 5, because more labels would overlap.
             let is_named = format!("{ms:.0}").starts_with(['1', '2', '5']);
             if is_named {
                 format_ms(*ms)
@@ -127,14 +130,17 @@ fn panel(
             chart.draw_series([Text::new(PAUSE_LABEL, position, label.clone())])?;
         }
     }
-    for (at, number) in &series.chapters {
-        let mark = PathElement::new([(*at, low), (*at, high)], INK.mix(0.5).stroke_width(1));
+    for (start, number) in &series.chapters {
+        let mark = PathElement::new(
+            [(*start, low), (*start, high)],
+            INK.mix(0.5).stroke_width(1),
+        );
         chart.draw_series([mark])?;
         // Labels rotate through three rows, because a chapter may be narrower than its label.
         let down = 0.01 + 0.07 * f64::from((number - 1) % 3);
-        let place = (*at + end / 200.0, high * (low / high).powf(down));
+        let position = (*start + end / 200.0, high * (low / high).powf(down));
         let name = chapters::title(*number);
-        chart.draw_series([Text::new(name, place, label.clone())])?;
+        chart.draw_series([Text::new(name, position, label.clone())])?;
     }
     for (region, points) in lines {
         let style = colour(*region).stroke_width(2);
@@ -144,11 +150,11 @@ fn panel(
             chart.draw_series(LineSeries::new(part.iter().copied(), style))?;
         }
     }
-    for (place, region) in (0..).zip(Region::ALL) {
-        let y = 46 + 20 * place;
+    for (row, region) in (0..).zip(Region::ALL) {
+        let y = 46 + 20 * row;
         let style = colour(region).stroke_width(2);
         names.draw(&PathElement::new([(0, y), (22, y)], style))?;
-        let name = format!("{way} {}", region.name());
+        let name = format!("{legend_prefix} {}", region.name());
         names.draw(&Text::new(name, (28, y - 6), label.clone()))?;
     }
     names.draw(&Rectangle::new([(0, 100), (22, 112)], PAUSE_FILL.filled()))?;

@@ -17,17 +17,17 @@ pub(crate) const MOVED: &str = "orders";
 /// The data type of a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum DataType {
-    /// A set of texts. Clients add to it.
+    /// A set of strings that clients add to.
     Set,
     /// A number that clients increment and decrement.
     Counter,
-    /// Texts that were put. Several texts are siblings.
+    /// A multi-value register of strings. Concurrent puts become siblings.
     MultiValue,
 }
 
 impl DataType {
-    /// The value that a node stores for an absent key.
-    pub(crate) fn nothing(self) -> Value {
+    /// Returns the value that represents an absent key.
+    pub(crate) fn empty_value(self) -> Value {
         match self {
             DataType::Counter => Value::Count(0),
             DataType::Set | DataType::MultiValue => Value::Texts(BTreeSet::new()),
@@ -61,7 +61,7 @@ impl Key {
         }
     }
 
-    /// Its path in the HTTP API, below `/v1/buckets/`.
+    /// Returns the key's path in the HTTP API, relative to `/v1/buckets/`.
     pub(crate) fn path(&self) -> String {
         let part = match self.kind {
             DataType::MultiValue => "keys",
@@ -90,7 +90,7 @@ pub(crate) enum WriteOutcome {
     Acknowledged,
     /// The write may or may not have happened.
     Unknown,
-    /// It did not happen and will not.
+    /// The write was definitely not applied.
     Rejected,
 }
 
@@ -110,17 +110,17 @@ pub(crate) struct OutcomeCounts {
     pub(crate) acknowledged: u64,
     pub(crate) unknown: u64,
     pub(crate) rejected: u64,
-    /// Reads that returned siblings. The client then replaced them by one value.
+    /// Reads that returned siblings, which the client then resolved into one value.
     pub(crate) conflicts: u64,
 }
 
-/// One text that was written.
+/// The history of one written value.
 #[derive(Clone, Default, Debug)]
 struct WriteRecord {
     is_acknowledged: bool,
     /// Whether an acknowledged put has replaced it.
     is_replaced: bool,
-    /// The texts of puts that would have replaced this one, and whose outcome is unknown.
+    /// The values of puts with an unknown outcome that would have replaced this one.
     may_be_replaced_by: Vec<String>,
 }
 
@@ -134,18 +134,20 @@ struct ExpectedState {
 }
 
 impl ExpectedState {
-    /// Whether a text was certainly replaced, given the texts that a node holds. The replacement is
-    /// certain if its put was acknowledged, if the node holds the new text, or if the new text was
-    /// itself certainly replaced.
+    /// Whether `text` was definitely replaced, given the values that a node holds. That is the case
+    /// if the replacing put was acknowledged, if the node holds the replacing value, or if that
+    /// value was itself definitely replaced.
     fn is_replaced(&self, text: &str, held: &BTreeSet<String>) -> bool {
-        let (mut left, mut seen) = (vec![text], BTreeSet::new());
-        while let Some(written) = left.pop().and_then(|text| self.texts.get(text)) {
-            let by = &written.may_be_replaced_by;
-            if written.is_replaced || by.iter().any(|text| held.contains(text)) {
+        let mut to_visit = vec![text];
+        let mut seen = BTreeSet::new();
+        while let Some(written) = to_visit.pop().and_then(|text| self.texts.get(text)) {
+            let replacements = &written.may_be_replaced_by;
+            if written.is_replaced || replacements.iter().any(|text| held.contains(text)) {
                 return true;
             }
-            left.extend(
-                by.iter()
+            to_visit.extend(
+                replacements
+                    .iter()
                     .map(String::as_str)
                     .filter(|text| seen.insert(*text)),
             );
@@ -180,9 +182,15 @@ impl WriteHistory {
         change(expected);
     }
 
-    /// Records that a client added a text to a set, or replaced these other texts by it. Each text
-    /// is written only once.
-    pub(crate) fn wrote(&self, key: &Key, text: &str, replaced: &[String], outcome: WriteOutcome) {
+    /// Records that a client added `text` to a set, or put it in place of the `replaced` values.
+    /// Each value is written only once.
+    pub(crate) fn record_write(
+        &self,
+        key: &Key,
+        text: &str,
+        replaced: &[String],
+        outcome: WriteOutcome,
+    ) {
         let is_acknowledged = outcome == WriteOutcome::Acknowledged;
         self.count(key, outcome, |expected| {
             let written = expected.texts.entry(text.to_owned()).or_default();
@@ -199,7 +207,7 @@ impl WriteHistory {
     }
 
     /// Records a change of a counter.
-    pub(crate) fn counted(&self, key: &Key, by: i64, outcome: WriteOutcome) {
+    pub(crate) fn record_increment(&self, key: &Key, by: i64, outcome: WriteOutcome) {
         let is_unknown = outcome == WriteOutcome::Unknown;
         self.count(key, outcome, |expected| {
             let (least, greatest) = &mut expected.sums;
@@ -222,8 +230,8 @@ impl WriteHistory {
     }
 
     /// Compares a node's value with the recorded writes. Lists acknowledged writes that are
-    /// missing, and values that should not be there. Valid only while no write is in progress.
-    pub(crate) fn faults(&self, key: &Key, held: &Value) -> Vec<String> {
+    /// missing, and unexpected values. Valid only while no write is in progress.
+    pub(crate) fn violations(&self, key: &Key, held: &Value) -> Vec<String> {
         let (keys, _) = &*self.lock();
         let Some(expected) = keys.get(key) else {
             return Vec::new();
@@ -239,26 +247,27 @@ impl WriteHistory {
                 )]
             }
             Value::Texts(texts) => {
-                let must = expected.texts.iter().filter(|(text, written)| {
+                let missing = expected.texts.iter().filter(|(text, written)| {
                     written.is_acknowledged
                         && !texts.contains(*text)
                         && !expected.is_replaced(text, texts)
                 });
-                let lacks = must.map(|(text, _)| format!("is missing '{}'", short(text)));
-                let must_not = texts.iter().filter(|text| {
+                let missing_messages =
+                    missing.map(|(text, _)| format!("is missing '{}'", abbreviate(text)));
+                let unexpected = texts.iter().filter(|text| {
                     let written = expected.texts.get(*text);
                     written.is_none_or(|written| written.is_replaced)
                 });
-                lacks
-                    .chain(must_not.map(|text| format!("still has '{}'", short(text))))
+                missing_messages
+                    .chain(unexpected.map(|text| format!("still has '{}'", abbreviate(text))))
                     .collect()
             }
         }
     }
 }
 
-/// The beginning of a text, for messages.
-fn short(text: &str) -> String {
+/// Truncates and escapes a value for an error message.
+fn abbreviate(text: &str) -> String {
     let start = text.chars().take(40).collect::<String>();
     start.escape_debug().to_string()
 }
@@ -275,39 +284,39 @@ mod tests {
     fn a_value_that_was_replaced_must_be_gone() {
         let record = WriteHistory::default();
         let key = Key::new(DataType::MultiValue, "profiles", "ada");
-        record.wrote(&key, "a", &[], WriteOutcome::Acknowledged);
-        record.wrote(&key, "b", &["a".into()], WriteOutcome::Acknowledged);
-        record.wrote(&key, "c", &["a".into()], WriteOutcome::Acknowledged);
-        assert!(record.faults(&key, &texts(&["b", "c"])).is_empty());
-        assert_eq!(record.faults(&key, &texts(&["b"])), ["is missing 'c'"]);
+        record.record_write(&key, "a", &[], WriteOutcome::Acknowledged);
+        record.record_write(&key, "b", &["a".into()], WriteOutcome::Acknowledged);
+        record.record_write(&key, "c", &["a".into()], WriteOutcome::Acknowledged);
+        assert!(record.violations(&key, &texts(&["b", "c"])).is_empty());
+        assert_eq!(record.violations(&key, &texts(&["b"])), ["is missing 'c'"]);
         let all = texts(&["a", "b", "c"]);
-        assert_eq!(record.faults(&key, &all), ["still has 'a'"]);
+        assert_eq!(record.violations(&key, &all), ["still has 'a'"]);
         // The outcome is unknown, so 'd' may or may not have replaced both.
-        record.wrote(&key, "d", &["b".into(), "c".into()], WriteOutcome::Unknown);
-        assert!(record.faults(&key, &texts(&["b", "c"])).is_empty());
-        assert!(record.faults(&key, &texts(&["d"])).is_empty());
-        let nothing = record.faults(&key, &texts(&[]));
+        record.record_write(&key, "d", &["b".into(), "c".into()], WriteOutcome::Unknown);
+        assert!(record.violations(&key, &texts(&["b", "c"])).is_empty());
+        assert!(record.violations(&key, &texts(&["d"])).is_empty());
+        let nothing = record.violations(&key, &texts(&[]));
         assert_eq!(nothing, ["is missing 'b'", "is missing 'c'"]);
         // The client that wrote 'f' had read 'd', so 'd' did replace both.
-        record.wrote(&key, "f", &["d".into()], WriteOutcome::Unknown);
-        assert!(record.faults(&key, &texts(&["f"])).is_empty());
-        assert_eq!(record.faults(&key, &texts(&[])), nothing);
-        record.wrote(&key, "e", &[], WriteOutcome::Rejected);
+        record.record_write(&key, "f", &["d".into()], WriteOutcome::Unknown);
+        assert!(record.violations(&key, &texts(&["f"])).is_empty());
+        assert_eq!(record.violations(&key, &texts(&[])), nothing);
+        record.record_write(&key, "e", &[], WriteOutcome::Rejected);
         let both = texts(&["e", "f"]);
-        assert_eq!(record.faults(&key, &both), ["still has 'e'"]);
+        assert_eq!(record.violations(&key, &both), ["still has 'e'"]);
     }
 
     #[test]
     fn a_counter_must_have_the_sum_of_all_acknowledged_changes() {
         let record = WriteHistory::default();
         let key = Key::new(DataType::Counter, "stock", "lamp");
-        record.counted(&key, 5, WriteOutcome::Acknowledged);
-        record.counted(&key, -2, WriteOutcome::Unknown);
-        record.counted(&key, 7, WriteOutcome::Rejected);
+        record.record_increment(&key, 5, WriteOutcome::Acknowledged);
+        record.record_increment(&key, -2, WriteOutcome::Unknown);
+        record.record_increment(&key, 7, WriteOutcome::Rejected);
         for sum in [3, 5] {
-            assert!(record.faults(&key, &Value::Count(sum)).is_empty());
+            assert!(record.violations(&key, &Value::Count(sum)).is_empty());
         }
-        assert_eq!(record.faults(&key, &Value::Count(6)).len(), 1);
+        assert_eq!(record.violations(&key, &Value::Count(6)).len(), 1);
         assert_eq!(record.totals().acknowledged, 1);
     }
 }

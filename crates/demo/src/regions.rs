@@ -64,7 +64,7 @@ const PAIRS: [(Region, Region); 3] = [
     (Region::Eu, Region::Ap),
 ];
 
-/// The cluster and its network. Dropping this value ends all processes and removes their data.
+/// The cluster and its network. Dropping it kills all processes and removes their data.
 #[derive(Debug)]
 pub(crate) struct MultiRegionCluster {
     pub(crate) cluster: Cluster,
@@ -82,10 +82,10 @@ impl MultiRegionCluster {
         regions
     }
 
-    /// Waits until all nodes of these regions are ready. Fails at once if one of them has ended,
-    /// for example because its configuration is wrong.
-    pub(crate) async fn ready(&mut self, regions: &[Region]) -> Result<(), String> {
-        let until = Instant::now() + READY_MAX;
+    /// Waits until all nodes of these regions are ready. Fails immediately if one has exited, for
+    /// example because of an invalid configuration.
+    pub(crate) async fn wait_until_ready(&mut self, regions: &[Region]) -> Result<(), String> {
+        let deadline = Instant::now() + READY_MAX;
         for node in regions.iter().flat_map(|region| region.nodes()) {
             let url = format!("http://{}/readyz", self.cluster.address(node));
             while !http::is_ok(url.clone()).await {
@@ -95,7 +95,7 @@ impl MultiRegionCluster {
                     let last = log.lines().last().unwrap_or("no log output");
                     return Err(format!("node-{node} exited: {last}"));
                 }
-                if Instant::now() > until {
+                if Instant::now() > deadline {
                     return Err(format!("node-{node} is not ready after {READY_MAX:?}"));
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -106,8 +106,8 @@ impl MultiRegionCluster {
 
     /// Connects a client that is located in a region.
     pub(crate) async fn client(&self, region: Region) -> Result<Client, String> {
-        let config = ClientConfig::load(self.cluster.client_config());
-        let mut config = config.map_err(|error| error.to_string())?;
+        let mut config =
+            ClientConfig::load(self.cluster.client_config()).map_err(|error| error.to_string())?;
         config.region = Some(region.name().to_owned());
         self.network.place_clients(region.nodes()[0]);
         let client = Client::connect(config).await;
@@ -115,7 +115,7 @@ impl MultiRegionCluster {
     }
 
     /// Drops every packet between this region and the others from now on.
-    pub(crate) fn cut_off(&self, region: Region) {
+    pub(crate) fn isolate(&self, region: Region) {
         for other in region.others() {
             let cut = Link {
                 cut: true,
@@ -125,7 +125,7 @@ impl MultiRegionCluster {
         }
     }
 
-    /// Lets all links carry packets again, with the delay of their distance.
+    /// Restores all links, with their typical latency.
     pub(crate) fn heal(&self) {
         for (one, other) in PAIRS {
             let link = Link {
@@ -141,21 +141,21 @@ impl MultiRegionCluster {
         self.cluster.kill_nodes(&region.nodes());
     }
 
-    /// Starts a node in its own process group, so that Ctrl-C reaches only the demo. The demo then
-    /// ends all nodes.
+    /// Starts a node in its own process group, so that Ctrl-C reaches only the demo, which then
+    /// stops all nodes.
     pub(crate) fn start_node(&mut self, node: u16) {
         let mut server = self.cluster.server(node);
         self.cluster.start_node_as(node, server.process_group(0));
     }
 
-    /// Starts the nodes of a region again.
+    /// Restarts a region's nodes.
     pub(crate) fn restart(&mut self, region: Region) {
         for node in region.nodes() {
             self.start_node(node);
         }
     }
 
-    /// The number of files of a region's nodes that contain this mark.
+    /// Counts the files on a region's nodes that contain `mark`.
     pub(crate) fn files_with(&self, region: Region, mark: &str) -> usize {
         marks::files_with(&self.cluster, &region.nodes(), mark).len()
     }
@@ -163,19 +163,20 @@ impl MultiRegionCluster {
     /// Runs a `quorate` command in `eu`, and returns its output. No argument may contain a space.
     pub(crate) async fn quorate(&self, line: &str) -> Result<String, String> {
         self.network.place_clients(Region::Eu.nodes()[0]);
-        let mut command = self.cluster.command(&Vec::from_iter(line.split(' ')));
-        let done = tokio::task::spawn_blocking(move || run(&mut command)).await;
-        let done = done.map_err(|error| format!("failed to run quorate: {error}"))?;
+        let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>());
+        let done = tokio::task::spawn_blocking(move || run(&mut command))
+            .await
+            .map_err(|error| format!("failed to run quorate: {error}"))?;
         if done.code != Some(0) {
             return Err(format!("quorate {line}: {}", done.stderr.trim()));
         }
         Ok(done.text().to_owned())
     }
 
-    /// The number of bytes that all links between regions have carried since the start.
+    /// Returns the total cross-region traffic since the start, in bytes.
     pub(crate) fn bytes_between(&self) -> u64 {
-        let pairs = PAIRS.iter();
-        pairs
+        PAIRS
+            .iter()
             .map(|(one, other)| self.network.bytes_between(one.name(), other.name()))
             .sum()
     }

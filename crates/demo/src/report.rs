@@ -8,7 +8,7 @@ use crate::plot;
 use crate::record::OutcomeCounts;
 use crate::samples::Series;
 
-/// The figures of a run. The table contains only what was measured.
+/// The measurements of a run, as name-value rows.
 #[derive(Default, Debug)]
 pub(crate) struct Report {
     rows: Vec<(String, String)>,
@@ -20,13 +20,13 @@ impl Report {
     }
 
     /// Adds the time that the nodes took to converge after an event.
-    pub(crate) fn converged(&mut self, after: &str, took: Duration) {
+    pub(crate) fn add_convergence_time(&mut self, after: &str, took: Duration) {
         let name = format!("seconds to converge after {after}");
         self.add(name, format!("{:.1}", took.as_secs_f64()));
     }
 
-    /// Inserts the outcomes of the writes at the top.
-    pub(crate) fn totals(&mut self, totals: OutcomeCounts, lost: &str) {
+    /// Inserts the write outcome counts at the top of the table.
+    pub(crate) fn add_totals(&mut self, totals: OutcomeCounts, lost: &str) {
         let rows = [
             ("writes acknowledged", &*totals.acknowledged.to_string()),
             ("acknowledged writes lost", lost),
@@ -36,22 +36,23 @@ impl Report {
                 "conflicts resolved by clients",
                 &totals.conflicts.to_string(),
             ),
-        ];
-        let rows = rows.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
         self.rows.splice(0..0, rows);
     }
 
     pub(crate) fn table(&self) -> String {
-        let width = |text: fn(&(String, String)) -> &String| {
-            let widths = self.rows.iter().map(|row| text(row).len());
-            widths.max().unwrap_or_default().max(6)
-        };
-        let (names, values) = (width(|row| &row.0), width(|row| &row.1));
-        let mut table = format!("| {:names$} | {:>values$} |\n", "figure", "value");
-        table += &format!("|{:-<1$}|", "", names + 2);
-        table += &format!("{:->1$}|\n", ":", values + 2);
+        let mut name_width = 6;
+        let mut value_width = 6;
         for (name, value) in &self.rows {
-            table += &format!("| {name:names$} | {value:>values$} |\n");
+            name_width = name.len().max(name_width);
+            value_width = value.len().max(value_width);
+        }
+        let mut table = format!("| {:name_width$} | {:>value_width$} |\n", "figure", "value");
+        table += &format!("|{:-<1$}|", "", name_width + 2);
+        table += &format!("{:->1$}|\n", ":", value_width + 2);
+        for (name, value) in &self.rows {
+            table += &format!("| {name:name_width$} | {value:>value_width$} |\n");
         }
         table
     }
@@ -59,7 +60,7 @@ impl Report {
     /// Writes the table and the plot into a directory.
     ///
     /// # Errors
-    /// Names the file and the error of the operating system.
+    /// A message with the path and the I/O error.
     pub(crate) fn write(&self, dir: &Path, series: &Series) -> Result<(), String> {
         let write = |name: &str, text: String| {
             let path = dir.join(name);

@@ -47,8 +47,8 @@ impl Samples {
         self.began.elapsed().as_secs_f64()
     }
 
-    pub(crate) fn wrote(&self, region: Region, took: Duration) {
-        let point = (self.now(), ms(took));
+    pub(crate) fn record_latency(&self, region: Region, took: Duration) {
+        let point = (self.now(), as_millis_f64(took));
         self.lock().latency.entry(region).or_default().push(point);
     }
 
@@ -57,12 +57,12 @@ impl Samples {
         self.lock().latency.get(&region).map_or(0, Vec::len)
     }
 
-    pub(crate) fn appeared(&self, pair: RegionPair, after: Duration) {
-        let point = (self.now(), ms(after));
+    pub(crate) fn record_lag(&self, pair: RegionPair, after: Duration) {
+        let point = (self.now(), as_millis_f64(after));
         self.lock().lag.entry(pair).or_default().push(point);
     }
 
-    pub(crate) fn chapter(&self, number: u8) {
+    pub(crate) fn record_chapter(&self, number: u8) {
         let now = self.now();
         self.lock().chapters.push((now, number));
     }
@@ -78,7 +78,7 @@ impl Samples {
     }
 
     /// The median latency of a region's writes in the last two seconds. `None` if there were none.
-    pub(crate) fn latency_now(&self, region: Region) -> Option<f64> {
+    pub(crate) fn recent_latency(&self, region: Region) -> Option<f64> {
         let since = self.now() - 2.0;
         let series = self.lock();
         let points = series.latency.get(&region)?.iter().rev();
@@ -86,13 +86,13 @@ impl Samples {
     }
 
     /// The latest measured replication lag from one region to another, in milliseconds.
-    pub(crate) fn lag_now(&self, pair: RegionPair) -> Option<f64> {
+    pub(crate) fn latest_lag(&self, pair: RegionPair) -> Option<f64> {
         let series = self.lock();
         series.lag.get(&pair)?.last().map(|(_, ms)| *ms)
     }
 }
 
-pub(crate) fn ms(time: Duration) -> f64 {
+pub(crate) fn as_millis_f64(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     values.get(values.len() / 2).copied()
 }
 
-/// Formats a duration in a unit that fits it.
+/// Formats a duration in milliseconds or seconds, depending on its magnitude.
 pub(crate) fn format_ms(ms: f64) -> String {
     match ms {
         ms if ms < 9.95 => format!("{ms:.1} ms"),

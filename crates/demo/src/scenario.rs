@@ -49,22 +49,22 @@ impl Scenario {
     /// # Errors
     /// Describes which step failed.
     pub(crate) async fn begin(&mut self) -> Result<(), String> {
-        self.regions.ready(&Region::ALL).await?;
+        self.regions.wait_until_ready(&Region::ALL).await?;
         for region in Region::ALL {
             let client = self.regions.client(region).await?;
             self.clients.insert(region, client);
         }
         workload::create_buckets(&self.clients).await?;
-        // A new shop, because its measurements start now.
+        // Recreate the workload, so that its time axis starts now.
         self.shop = Arc::new(ShopWorkload::new());
         for from in Region::ALL {
             workload::start(&self.shop, from, &self.clients[&from]);
             for to in from.others() {
                 let address = self.address(to);
-                workload::probe(&self.shop, from, to, &self.clients[&from], address);
+                workload::start_lag_probe(&self.shop, from, to, &self.clients[&from], address);
             }
         }
-        self.view.watch(&self.shop);
+        self.view.start_refreshing(&self.shop);
         let took = self.began.elapsed().as_secs_f64();
         self.view.print_paragraph(&format!(
             "Cluster ready in {took:.1} s. Cross-region latency is simulated. Clients in each \
@@ -83,7 +83,7 @@ impl Scenario {
     }
 
     /// Waits so that the viewer can watch the current state. The wait is shorter in fast mode.
-    pub(crate) async fn watch(&self, seconds: u64) {
+    pub(crate) async fn pause_for_viewer(&self, seconds: u64) {
         let seconds = if self.is_fast {
             seconds.div_ceil(4)
         } else {
@@ -95,15 +95,20 @@ impl Scenario {
     /// The value that the first node of this region stores for a key.
     ///
     /// # Errors
-    /// If the node does not return its own copy within [`APPEARS_MAX`].
-    pub(crate) async fn held(&self, region: Region, key: &Key) -> Result<Value, String> {
-        let (node, address) = (region.nodes()[0], self.address(region));
-        let until = Instant::now() + APPEARS_MAX;
+    /// If the node does not respond from its own replica within [`APPEARS_MAX`].
+    pub(crate) async fn read_local_value(
+        &self,
+        region: Region,
+        key: &Key,
+    ) -> Result<Value, String> {
+        let node = region.nodes()[0];
+        let address = self.address(region);
+        let deadline = Instant::now() + APPEARS_MAX;
         loop {
-            if let Some(held) = http::held(node, &address, key).await {
+            if let Some(held) = http::read_local_value(node, &address, key).await {
                 return Ok(held);
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(format!(
                     "failed to read the local replica of {key} on node-{node}"
                 ));
@@ -115,16 +120,16 @@ impl Scenario {
     /// Waits until the first node of this region stores this value.
     ///
     /// # Errors
-    /// If it does not within [`APPEARS_MAX`].
-    pub(crate) async fn appears(
+    /// If the value has not arrived within [`APPEARS_MAX`].
+    pub(crate) async fn wait_for_value(
         &self,
         region: Region,
         key: &Key,
         value: &Value,
     ) -> Result<(), String> {
-        let until = Instant::now() + APPEARS_MAX;
-        while self.held(region, key).await? != *value {
-            if Instant::now() > until {
+        let deadline = Instant::now() + APPEARS_MAX;
+        while self.read_local_value(region, key).await? != *value {
+            if Instant::now() > deadline {
                 return Err(format!("{key} was not replicated to {}", region.name()));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -132,24 +137,25 @@ impl Scenario {
         Ok(())
     }
 
-    /// Pauses all clients until every node stores every acknowledged write. `after` names the event
-    /// that made this possible, and `since` is its time.
+    /// Pauses all clients until every node stores every acknowledged write, and reports how long
+    /// that took after the event `after`, which happened at `since`.
     ///
     /// # Errors
     /// Lists the missing writes.
     pub(crate) async fn converge(&mut self, since: Instant, after: &str) -> Result<(), String> {
         let _paused = self.shop.pause().await;
-        let bar = self.view.bar();
+        let bar = self.view.progress_bar();
         let record = &self.shop.record;
-        let done = check::converged(record, &self.regions.cluster, |equal, all| {
-            bar.set_length(all as u64);
-            bar.set_position(equal as u64);
-        });
-        let done = done.await;
+        let done =
+            check::wait_for_convergence(record, &self.regions.cluster, |converged, total| {
+                bar.set_length(total as u64);
+                bar.set_position(converged as u64);
+            })
+            .await;
         bar.finish_and_clear();
         done?;
         let took = since.elapsed();
-        self.report.converged(after, took);
+        self.report.add_convergence_time(after, took);
         let acknowledged = record.totals().acknowledged;
         self.view.print_paragraph(&format!(
             "All {acknowledged} acknowledged writes reached every node within {:.1} s after \

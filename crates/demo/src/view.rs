@@ -1,5 +1,5 @@
-//! The output: the scenario line by line. On a terminal, a panel below it shows the state of each
-//! region.
+//! Prints the scenario line by line. On a terminal, a live panel below it shows each region's
+//! state.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -62,12 +62,13 @@ impl View {
         }
     }
 
-    /// Keeps the panel up to date. The task ends with the runtime.
-    pub(crate) fn watch(&self, shop: &Arc<ShopWorkload>) {
+    /// Spawns a task that keeps the panel up to date until the runtime shuts down.
+    pub(crate) fn start_refreshing(&self, shop: &Arc<ShopWorkload>) {
         let Some(live) = &self.live else {
             return;
         };
-        let (shop, states) = (Arc::clone(shop), Arc::clone(&self.states));
+        let shop = Arc::clone(shop);
+        let states = Arc::clone(&self.states);
         let panel = live.panel.clone();
         tokio::spawn(async move {
             while !panel.is_finished() {
@@ -75,7 +76,7 @@ impl View {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .clone();
-                panel.set_message(summary(&shop, &now));
+                panel.set_message(render_panel(&shop, &now));
                 tokio::time::sleep(REFRESH_INTERVAL).await;
             }
         });
@@ -89,7 +90,7 @@ impl View {
     /// Prints a line of the scenario.
     pub(crate) fn print_line(&self, line: impl AsRef<str>) {
         match &self.live {
-            // This fails only if the terminal is gone, and then no user can read the line.
+            // This fails only if the terminal is closed, in which case nobody could read the line.
             Some(live) => drop(live.lines.println(line)),
             None => println!("{}", line.as_ref()),
         }
@@ -111,8 +112,8 @@ impl View {
         self.print_line(&line);
     }
 
-    /// A progress bar on a terminal, and a hidden one elsewhere.
-    pub(crate) fn bar(&self) -> ProgressBar {
+    /// Returns a progress bar, which is hidden unless the output is a terminal.
+    pub(crate) fn progress_bar(&self) -> ProgressBar {
         let Some(live) = &self.live else {
             return ProgressBar::hidden();
         };
@@ -132,10 +133,10 @@ impl Drop for View {
     }
 }
 
-/// An empty line, a heading, and a line for each region. The empty line is needed because Ctrl-C
-/// prints `^C` and moves the cursor down by one line. One line of the panel then stays on the
-/// screen when the panel is removed.
-fn summary(shop: &ShopWorkload, states: &RegionStates) -> String {
+/// Renders the panel: an empty line, a heading, and one line per region. Ctrl-C prints `^C` and
+/// moves the cursor down, which leaves the panel's first line on the screen. That line is therefore
+/// empty.
+fn render_panel(shop: &ShopWorkload, states: &RegionStates) -> String {
     let names = format!(
         "{:8}{:>14}{:>11}{:>12}",
         "region", "state", "write", "behind"
@@ -151,9 +152,11 @@ fn summary(shop: &ShopWorkload, states: &RegionStates) -> String {
             RegionState::Down => ("down", Color::Red),
         };
         let state = style(format!("{state:>14}")).fg(colour);
-        let latency = shop.samples.latency_now(region);
-        let others = region.others().into_iter();
-        let lag = others.filter_map(|other| shop.samples.lag_now((other, region)));
+        let latency = shop.samples.recent_latency(region);
+        let lag = region
+            .others()
+            .into_iter()
+            .filter_map(|other| shop.samples.latest_lag((other, region)));
         let [latency, lag] = [latency, lag.reduce(f64::max)]
             .map(|ms: Option<f64>| ms.map_or("-".to_owned(), format_ms));
         text += &format!("\n{:8}{state}{latency:>11}{lag:>12}", region.name());

@@ -18,11 +18,11 @@ use crate::samples::Samples;
 /// The pause between two operations of one kind in one region. The load is small because the demo
 /// shows behaviour and does not measure throughput.
 const WRITE_INTERVAL: Duration = Duration::from_millis(150);
-/// The pause between two writes of the probe, and between two reads that look for such a write.
+/// The intervals between the lag probe's writes, and between its polls for each write.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
-/// How long a new bucket may take until all regions know it.
+/// The timeout for a new bucket to propagate to all regions.
 const KNOWN_MAX: Duration = Duration::from_secs(20);
 
 const CARTS: u32 = 20;
@@ -41,39 +41,42 @@ pub(crate) async fn create_buckets(clients: &RegionalClients) -> Result<(), Stri
         ("beats", Kind::Lww),
     ];
     for (name, kind) in kinds {
-        create_bucket(clients, name, |bucket| by_region(bucket).kind(kind)).await?;
+        create_bucket(clients, name, |bucket| {
+            with_local_quorums(bucket).kind(kind)
+        })
+        .await?;
     }
     Ok(())
 }
 
-/// The properties of a bucket whose requests wait only for a quorum of their own region.
-pub(crate) fn by_region(bucket: EnsureBucketRequest) -> EnsureBucketRequest {
+/// Makes `local_quorum` the bucket's default for reads and writes.
+pub(crate) fn with_local_quorums(bucket: EnsureBucketRequest) -> EnsureBucketRequest {
     bucket.default_r(Quorum::Local).default_w(Quorum::Local)
 }
 
-/// Creates a bucket in `eu`, and waits until all regions know it.
+/// Creates a bucket in `eu`, and waits until it has propagated to all regions.
 pub(crate) async fn create_bucket(
     clients: &RegionalClients,
     name: &str,
     properties: impl FnOnce(EnsureBucketRequest) -> EnsureBucketRequest,
 ) -> Result<(), String> {
-    let until = Instant::now() + KNOWN_MAX;
+    let deadline = Instant::now() + KNOWN_MAX;
     let setup = properties(clients[&Region::Eu].ensure_bucket(name));
-    let made = loop {
-        let made = async { setup.clone().await?.properties().await };
-        match made.await {
-            Ok(made) => break made,
+    let created = loop {
+        let created = async { setup.clone().await?.properties().await };
+        match created.await {
+            Ok(created) => break created,
             // A node can be ready while it reaches only its own region. Creating a bucket needs the
             // other regions too.
-            Err(error) if error.is_retryable() && Instant::now() < until => {
+            Err(error) if error.is_retryable() && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(format!("failed to create bucket '{name}': {error}")),
         }
     };
     for client in clients.values() {
-        while !matches!(client.bucket(name).properties().await, Ok(known) if known == made) {
-            if Instant::now() > until {
+        while !matches!(client.bucket(name).properties().await, Ok(known) if known == created) {
+            if Instant::now() > deadline {
                 return Err(format!("bucket '{name}' has not propagated to all nodes"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -126,25 +129,27 @@ impl ShopWorkload {
         }
     }
 
-    /// A unique text.
-    pub(crate) fn text(&self, region: Region, what: &str) -> String {
+    /// Returns a unique value that starts with `label`.
+    pub(crate) fn text(&self, region: Region, label: &str) -> String {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        format!("{what} {number} from {}", region.name())
+        format!("{label} {number} from {}", region.name())
     }
 
     /// Adds a text to a set.
     pub(crate) async fn add(&self, client: &Client, key: &Key, text: &str) -> Result<(), Error> {
         let set = client.bucket(key.bucket).set(&key.name);
         let done = set.add(text).await;
-        self.record.wrote(key, text, &[], WriteOutcome::of(&done));
+        self.record
+            .record_write(key, text, &[], WriteOutcome::of(&done));
         done.map(drop)
     }
 
-    /// Changes a counter.
+    /// Adds `by` to a counter.
     pub(crate) async fn count(&self, client: &Client, key: &Key, by: i64) -> Result<(), Error> {
         let counter = client.bucket(key.bucket).counter(&key.name);
         let done = counter.add(by).await;
-        self.record.counted(key, by, WriteOutcome::of(&done));
+        self.record
+            .record_increment(key, by, WriteOutcome::of(&done));
         done.map(drop)
     }
 
@@ -159,7 +164,8 @@ impl ShopWorkload {
         let put = client.bucket(key.bucket).put(&key.name, value).w(w);
         let done = put.await;
         let text = String::from_utf8_lossy(value);
-        self.record.wrote(key, &text, &[], WriteOutcome::of(&done));
+        self.record
+            .record_write(key, &text, &[], WriteOutcome::of(&done));
         done.map(drop)
     }
 
@@ -171,67 +177,69 @@ impl ShopWorkload {
         text: &str,
     ) -> Result<Duration, Error> {
         let found = client.bucket(key.bucket).get(&key.name).await?;
-        let (shown, context) = match found {
+        let (siblings, context) = match found {
             Some(found) => (found.siblings, Some(found.context)),
             None => (Vec::new(), None),
         };
-        if shown.len() > 1 {
+        if siblings.len() > 1 {
             self.record.count_conflict();
         }
-        let shown = shown.iter().map(|sibling| &sibling.value.data);
-        let shown: Vec<String> = shown
+        let siblings: Vec<String> = siblings
+            .iter()
+            .map(|sibling| &sibling.value.data)
             .map(|data| String::from_utf8_lossy(data).into_owned())
             .collect();
         let began = Instant::now();
         let put = client.bucket(key.bucket).put(&key.name, text);
         let done = put.context(context).await;
         self.record
-            .wrote(key, text, &shown, WriteOutcome::of(&done));
+            .record_write(key, text, &siblings, WriteOutcome::of(&done));
         done.map(|_| began.elapsed())
     }
 }
 
-/// Starts the clients of a region. Their tasks end with the runtime.
+/// Spawns a region's clients, which run until the runtime shuts down.
 pub(crate) fn start(shop: &Arc<ShopWorkload>, region: Region, client: &Client) {
     for kind in [DataType::Set, DataType::Counter, DataType::MultiValue] {
-        let (shop, client) = (Arc::clone(shop), client.clone());
+        let shop = Arc::clone(shop);
+        let client = client.clone();
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(WRITE_INTERVAL).await;
                 let _open = shop.open.read().await;
                 let began = Instant::now();
-                let done = act(&shop, region, &client, kind).await;
-                // The record already counts the failures.
+                let done = run_operation(&shop, region, &client, kind).await;
+                // The write history already counts the failures.
                 if let Ok(write) = done {
                     let took = write.unwrap_or_else(|| began.elapsed());
-                    shop.samples.wrote(region, took);
+                    shop.samples.record_latency(region, took);
                 }
             }
         });
     }
 }
 
-/// Performs one operation. Returns the duration of its write if the operation did more than write.
-async fn act(
+/// Performs one random operation. For a read-modify-write, returns the duration of the write alone.
+async fn run_operation(
     shop: &ShopWorkload,
     region: Region,
     client: &Client,
     kind: DataType,
 ) -> Result<Option<Duration>, Error> {
-    let one_of = |count| rand::rng().random_range(0..count);
+    let random_below = |count| rand::rng().random_range(0..count);
     match kind {
         DataType::Set => {
-            let key = Key::new(kind, "carts", format!("cart-{}", one_of(CARTS)));
+            let key = Key::new(kind, "carts", format!("cart-{}", random_below(CARTS)));
             let item = shop.text(region, "item");
             shop.add(client, &key, &item).await?;
         }
         DataType::Counter => {
-            let key = Key::new(kind, "stock", format!("item-{}", one_of(ITEMS)));
-            let by = if one_of(4) == 0 { 10 } else { -1 };
+            let key = Key::new(kind, "stock", format!("item-{}", random_below(ITEMS)));
+            let by = if random_below(4) == 0 { 10 } else { -1 };
             shop.count(client, &key, by).await?;
         }
         DataType::MultiValue => {
-            let key = Key::new(kind, "profiles", format!("user-{}", one_of(PROFILES)));
+            let key = Key::new(kind, "profiles", format!("user-{}", random_below(PROFILES)));
             let text = shop.text(region, "address");
             return shop.replace(client, &key, &text).await.map(Some);
         }
@@ -239,10 +247,9 @@ async fn act(
     Ok(None)
 }
 
-/// Measures once a second how long a write takes to reach another region. While the write has not
-/// appeared there, its age counts as the lag. `address` is that of the first node in the other
-/// region.
-pub(crate) fn probe(
+/// Spawns a task that measures the replication lag from `from` to `to` once a second. Until a write
+/// arrives, its age counts as the lag. `address` is the HTTP address of the first node in `to`.
+pub(crate) fn start_lag_probe(
     shop: &Arc<ShopWorkload>,
     from: Region,
     to: Region,
@@ -250,7 +257,8 @@ pub(crate) fn probe(
     address: String,
 ) {
     let node = to.nodes()[0];
-    let (shop, client) = (Arc::clone(shop), client.clone());
+    let shop = Arc::clone(shop);
+    let client = client.clone();
     let key = Key::new(
         DataType::MultiValue,
         "beats",
@@ -266,19 +274,20 @@ pub(crate) fn probe(
                 continue;
             }
             drop(open);
-            let mut shown = Duration::ZERO;
-            while http::held(node, &address, &key).await != Some(texts(beat)) {
-                if sent.elapsed() > shown + PROBE_INTERVAL {
-                    shown = sent.elapsed();
-                    shop.samples.appeared((from, to), shown);
+            let mut reported = Duration::ZERO;
+            while http::read_local_value(node, &address, &key).await != Some(heartbeat_value(beat))
+            {
+                if sent.elapsed() > reported + PROBE_INTERVAL {
+                    reported = sent.elapsed();
+                    shop.samples.record_lag((from, to), reported);
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            shop.samples.appeared((from, to), sent.elapsed());
+            shop.samples.record_lag((from, to), sent.elapsed());
         }
     });
 }
 
-fn texts(beat: u64) -> Value {
+fn heartbeat_value(beat: u64) -> Value {
     Value::Texts([beat.to_string()].into())
 }

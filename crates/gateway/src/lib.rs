@@ -1,15 +1,14 @@
 //! Protocol frontends: the REST API over HTTP (RFC 9110), and RESP for Redis ([`serve_redis`]).
 //!
-//! [`router`] turns HTTP requests into [`quorate_protocol::Request`]s, hands them to a [`Backend`],
-//! and turns its [`quorate_protocol::Response`]s into HTTP responses. It decides nothing about
-//! data: quorums, contexts and siblings belong to the backend.
+//! [`router`] translates HTTP requests into [`quorate_protocol::Request`]s, passes them to a
+//! [`Backend`], and translates its [`quorate_protocol::Response`]s into HTTP responses. Quorums,
+//! causal contexts and siblings are the backend's responsibility.
 //!
-//! The gateway does check the form of each request, and it is strict. It rejects unknown
-//! parameters, and conditions and content encodings that are not supported. The response to such a
-//! request is a problem document (RFC 9457). If the gateway ignored part of a request, data could
-//! be lost without an error.
+//! The gateway validates each request strictly, because ignoring part of a request could silently
+//! lose data. It rejects unknown parameters, unsupported conditions and unsupported content
+//! encodings with a problem document (RFC 9457).
 //!
-//! | request | answers |
+//! | request | responses |
 //! |---|---|
 //! | `PUT /v1/buckets/B/keys/K` | 204, 200 with `return_body=true`; 412 if a condition fails |
 //! | `GET`, `HEAD /v1/buckets/B/keys/K` | 200, 206, 300 with siblings, 304, 404, 412, 416 |
@@ -21,7 +20,7 @@
 //! | `POST`, `PUT`, `DELETE /v1/buckets/B/locks/K` | acquires, renews, releases: 204, 409, 423 |
 //! | `POST /v1/batch` | 200 with one result for each operation |
 //! | `GET`, `HEAD /v1/buckets/B/keys` | 200 with a page of keys, or a stream of lines |
-//! | `GET` of a key or of keys, with `Accept: text/event-stream` | 200 with the present values, and then each change |
+//! | `GET` of a key or of keys, with `Accept: text/event-stream` | 200 with the current values, and then each change |
 //! | `GET /v1/buckets` | 200 with every bucket that was created |
 //! | `GET`, `HEAD`, `PUT /v1/buckets/B` | 200 with its properties |
 //! | `DELETE /v1/buckets/B?confirm=B` | 204: the bucket and everything in it is dropped |
@@ -29,12 +28,12 @@
 //! | `GET /readyz` | 200, or 503 with the reason |
 //! | `GET /v1/cluster` | the nodes, their status, and current problems |
 //! | `GET /v1/cluster/layout` | the layout |
-//! | `GET /v1/cluster/plan` | the staged changes of the layout, and what they would do |
+//! | `GET /v1/cluster/plan` | the staged layout changes and their effect |
 //! | `GET /v1/cluster/progress` | the progress of a layout change |
-//! | `GET`, `PUT /v1/cluster/experiment` | in `quorate dev`: stops nodes and cuts off regions |
+//! | `GET`, `PUT /v1/cluster/experiment` | in `quorate dev`: stops nodes and isolates regions |
 //! | `POST /v1/cluster/repair` | runs anti-entropy for one partition or for all |
 //! | `GET /metrics` | the node's metrics, as Prometheus text or as OpenMetrics |
-//! | `GET /` | the console: web pages that show the cluster |
+//! | `GET /` | the web console |
 //! | `GET /openapi.json` | the OpenAPI document, which describes all of these |
 //!
 //! The `http` and `redis` modules implement one protocol each. Both depend on `shared`, and neither
@@ -44,10 +43,10 @@
 //! No router processes the path first, so a key may contain `//` and `..`, and `%2F` means the same
 //! as `/`.
 //!
-//! *Invariant:* the gateway asks the backend only after it has read the whole request and found it
-//! well-formed. A request that the gateway rejects has changed nothing. It asks only once for each
-//! request on a key. With `degraded=one` it may ask twice, if the first attempt has changed
-//! nothing.
+//! *Invariant:* the gateway calls the backend only after it has read and validated the whole
+//! request, so a request that the gateway rejects has no effect. Each single-key request reaches
+//! the backend once. With `degraded=one` it may be retried once, if the first attempt had no
+//! effect.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Epidemic broadcast of the version of the latest ring layout. Each member passes it on when it
-//! receives it for the first time.
+//! Epidemic broadcast of the latest layout version. Each member forwards a version the first time
+//! it receives it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use foca::{BroadcastHandler, Invalidates};
 use quorate_ring::NodeId;
 
 use crate::member::Identity;
-use crate::wire::{WireError, u64_of};
+use crate::wire::{WireError, read_u64};
 
 /// The version of a layout, and a node that has this layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,8 +28,8 @@ impl LayoutAnnouncement {
 
     fn decode(mut bytes: &[u8]) -> Result<LayoutAnnouncement, WireError> {
         let layout = LayoutAnnouncement {
-            version: u64_of(&mut bytes)?,
-            node: NodeId(u64_of(&mut bytes)?),
+            version: read_u64(&mut bytes)?,
+            node: NodeId(read_u64(&mut bytes)?),
         };
         if bytes.is_empty() {
             Ok(layout)
@@ -39,7 +39,7 @@ impl LayoutAnnouncement {
     }
 }
 
-/// The subject of every broadcast. A later broadcast replaces an earlier one.
+/// The single key shared by all broadcasts, so that a later broadcast replaces an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LayoutBroadcastKey;
 
@@ -54,13 +54,13 @@ impl Invalidates for LayoutBroadcastKey {
 pub(crate) struct BroadcastState {
     /// The latest known layout.
     pub(crate) layout: Option<LayoutAnnouncement>,
-    /// Whether the node that knows it was a member when `retain_members` was last called. The
-    /// broadcast may arrive before the node is known as a member.
+    /// Whether the announcing node was a member at the last call to `retain_members`. A broadcast
+    /// may arrive before its source is known as a member.
     is_source_member: bool,
 }
 
 impl BroadcastState {
-    /// Records a layout. Returns whether it must be passed on.
+    /// Records an announcement. Returns whether it is new and must be forwarded.
     fn record(&mut self, layout: LayoutAnnouncement) -> bool {
         let is_new = self
             .layout
@@ -72,12 +72,12 @@ impl BroadcastState {
         is_new
     }
 
-    /// Forgets the layout if the node that knows it is no longer in `known`.
+    /// Forgets the announcement if the announcing node is no longer in `known`.
     pub(crate) fn retain_members(&mut self, known: &BTreeSet<NodeId>) {
         if let Some(LayoutAnnouncement { node, .. }) = self.layout {
             let is_member = known.contains(&node);
-            // A member is forgotten only a day after it went down. By then, this node has received
-            // the layout, or has asked all other nodes for it many times.
+            // A member is only forgotten a day after it went down. By then, this node has received
+            // the layout, or has requested it from all other nodes many times.
             if self.is_source_member && !is_member {
                 self.layout = None;
             }

@@ -1,4 +1,4 @@
-//! The timing of gossip and foca's configuration. They are the same in every cluster.
+//! Gossip timing and foca's configuration, which are the same in every cluster.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
@@ -10,9 +10,9 @@ use crate::PACKET_MAX;
 /// Interval between two probes. In each interval a node probes one other member.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(1_500);
 
-/// How long a probed member may take to respond before others are asked to probe it too. Round
-/// trips between regions take up to 400 ms. A response through another member takes up to two round
-/// trips, and must arrive before the next probe.
+/// How long to wait for a probe response before requesting indirect probes. Cross-region round
+/// trips take up to 400 ms. An indirect response takes up to two round trips, and must arrive
+/// before the next probe.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Number of members that are asked to probe a member that did not respond. With three helpers and
@@ -22,20 +22,19 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// How often a member sends its pending updates to a few others. Without updates, it sends nothing.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often each member passes on an update. With a value of 7, one in twenty clusters of fifty
-/// members had a problem: one member missed the update that another was down, and noticed it only
-/// minutes later.
+/// How many times each member retransmits an update. With a value of 7, in one of twenty 50-member
+/// clusters some member missed a "down" update and only noticed minutes later.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(15).unwrap();
 
-/// How long a suspect has to refute. In this time, the suspicion must reach the suspect, and its
-/// refutation must reach the others.
+/// How long a suspected member has to refute the suspicion. Within this time, the suspicion must
+/// reach the member, and its refutation must reach the others.
 const SUSPICION_TIME: Duration = Duration::from_secs(6);
 
 /// How long a down member is remembered. Until then, old updates about it cannot bring it back.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// How often a member asks another for everything it knows. This repairs the loss of all packets
-/// with an update.
+/// How often a member requests the full member list from another. This recovers updates for which
+/// every packet was lost.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) fn config() -> Config {

@@ -17,16 +17,16 @@ use crate::wire::{Codec, StaleGenerationNotice};
 /// An input to the state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A packet from this node. The transport has verified the sender.
+    /// A packet from the given node. The transport has authenticated the sender.
     Packet(NodeId, &'a [u8]),
-    /// The complete set of nodes that packets can be sent to. This node announces itself to those
-    /// that are not members yet, until they are.
+    /// The complete set of nodes to which packets can be sent. This node keeps announcing itself to
+    /// each of them until that node is a member.
     Contacts(BTreeSet<NodeId>),
     /// The version of the latest layout that this node knows.
     Layout(u64),
     /// The new QUIC address of this node.
     Moved(String),
-    /// The time returned by [`Gossip::wake_at`] has come.
+    /// The deadline returned by [`Gossip::wake_at`] has been reached.
     Wake,
     /// This node is about to stop. It notifies the others, so that they need not detect it.
     Leave,
@@ -35,13 +35,13 @@ pub enum Input<'a> {
 /// An action for the driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
-    /// Send this packet to that node if there is a connection to it. The packet may be lost.
+    /// Send the packet to the given node, if connected. Delivery is not guaranteed.
     Send(NodeId, Bytes),
     /// The result of [`Gossip::members`] has changed.
     Changed,
-    /// That node is newly suspected or declared down. Probe the connections to it.
+    /// The given node is newly suspected or declared down. Probe the connections to it.
     Suspected(NodeId),
-    /// There is a newer layout than the one this node knows. Ask that node for it.
+    /// A newer layout exists. Request it from the given node.
     RequestLayout(NodeId),
 }
 
@@ -56,19 +56,18 @@ pub struct GossipStats {
     pub packets_received: u64,
     /// Bytes in the packets received.
     pub bytes_received: u64,
-    /// Packets that were malformed, or that had a false source.
+    /// Packets that were malformed or had a forged source.
     pub rejected: u64,
     /// Probes by this node that got neither a direct nor an indirect acknowledgement.
     pub suspicions: u64,
-    /// How often this node had been declared down, heard of it, and rejoined.
+    /// How many times this node rejoined after learning that it had been declared down.
     pub rejoins: u64,
-    /// How often this node's process was paused for so long that the node extended all its
-    /// timeouts.
+    /// How many times this process was paused long enough for the node to extend all its timeouts.
     pub stalls: u64,
 }
 
-/// One member of the gossip. Times are durations since an origin of the driver's choice, and never
-/// run backwards.
+/// The gossip state machine of one member. Times are monotonic durations since an origin chosen by
+/// the driver.
 pub struct Gossip {
     foca: Foca<Identity, Codec, SmallRng, BroadcastHandle>,
     /// foca's outputs that are not handled yet.
@@ -85,14 +84,14 @@ pub struct Gossip {
     announcements: usize,
     /// The version of the latest layout that this node knows.
     layout: u64,
-    /// When this node last took a new generation.
+    /// When this node last started a new generation.
     rejoined_at: Option<Duration>,
     counts: GossipStats,
 }
 
 impl Gossip {
-    /// Creates a member that knows no other members. Texts of the identity that are too long to be
-    /// sent are cleared.
+    /// Creates a member that knows no other members. Identity fields that are too long to send are
+    /// cleared.
     #[must_use]
     pub fn new(identity: Identity, seed: u64) -> Gossip {
         let broadcasts = BroadcastHandle::default();
@@ -130,7 +129,7 @@ impl Gossip {
             Input::Packet(from, packet) => {
                 self.counts.packets_received += 1;
                 self.counts.bytes_received += packet.len() as u64;
-                if self.packet(now, from, packet, out).is_none() {
+                if self.handle_packet(now, from, packet, out).is_none() {
                     self.counts.rejected += 1;
                 }
             }
@@ -170,11 +169,14 @@ impl Gossip {
         self.fire_timers(now, out);
     }
 
-    /// foca has no notification for a suspicion. So this polls it, five times a second.
+    /// Reports newly suspected members. foca has no notification for this, so its state is polled
+    /// five times a second.
     fn report_suspects(&mut self, out: &mut Vec<Output>) {
-        let suspected = self.states().filter(|(_, state)| *state != State::Alive);
-        let suspected =
-            BTreeSet::from_iter(suspected.map(|(node, state)| (node, state == State::Down)));
+        let suspected: BTreeSet<_> = self
+            .states()
+            .filter(|(_, state)| *state != State::Alive)
+            .map(|(node, state)| (node, state == State::Down))
+            .collect();
         let new = suspected.difference(&self.suspected);
         out.extend(new.map(|(node, _)| Output::Suspected(*node)));
         self.suspected = suspected;
@@ -187,7 +189,7 @@ impl Gossip {
         [timer, self.announce_at].into_iter().flatten().min()
     }
 
-    /// This node, in its present generation.
+    /// This node's identity in its current generation.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
@@ -195,7 +197,7 @@ impl Gossip {
 
     /// All other members that this node remembers, including members that are down.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.others().map(|(identity, state)| Member {
+        self.other_members().map(|(identity, state)| Member {
             identity: identity.clone(),
             state,
         })
@@ -203,14 +205,15 @@ impl Gossip {
 
     /// Like [`Gossip::members`], without names and addresses.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, State)> {
-        self.others()
+        self.other_members()
             .map(|(identity, state)| (identity.node, state))
     }
 
-    fn others(&self) -> impl Iterator<Item = (&Identity, State)> {
+    fn other_members(&self) -> impl Iterator<Item = (&Identity, State)> {
         let me = self.foca.identity().node;
-        let all = self.foca.iter_membership_state();
-        all.filter(move |member| member.id().node != me)
+        self.foca
+            .iter_membership_state()
+            .filter(move |member| member.id().node != me)
             .map(|member| {
                 let state = match member.state() {
                     foca::State::Alive => State::Alive,
@@ -230,7 +233,7 @@ impl Gossip {
     // ---- Packets ----
 
     /// Handles a packet. Returns `None` if the packet is invalid.
-    fn packet(
+    fn handle_packet(
         &mut self,
         now: Duration,
         from: NodeId,
@@ -241,7 +244,7 @@ impl Gossip {
             StaleGenerationNotice::decode(packet).ok()?
         {
             let me = self.foca.identity().clone();
-            if me.generation <= generation && self.may_rejoin(now) {
+            if me.generation <= generation && self.try_record_rejoin(now) {
                 self.begin_generation(now, Identity { generation, ..me });
             }
             return Some(());
@@ -250,7 +253,7 @@ impl Gossip {
         if header.src.node != from {
             return None;
         }
-        if let Some(known) = self.known(from)
+        if let Some(known) = self.find_member(from)
             && known.id().generation > header.src.generation
         {
             let generation = known.id().generation;
@@ -261,10 +264,10 @@ impl Gossip {
             );
             return Some(());
         }
-        // Limit how often this node rejoins. Otherwise two processes with the same node id would
-        // make each other rejoin without a pause.
+        // Rate-limit rejoins. Otherwise two processes with the same node id would force each other
+        // to rejoin continuously.
         if header.message == Message::TurnUndead && header.dst == *self.foca.identity() {
-            if !self.may_rejoin(now) {
+            if !self.try_record_rejoin(now) {
                 return Some(());
             }
             self.announce_at = Some(now);
@@ -272,7 +275,7 @@ impl Gossip {
         self.foca.handle_data(packet, &mut self.runtime).ok()
     }
 
-    /// Continues with the generation after that of `last`.
+    /// Switches to the generation after that of `last`.
     fn begin_generation(&mut self, now: Duration, last: Identity) {
         let generation = last.generation.saturating_add(1);
         let next = Identity { generation, ..last };
@@ -280,17 +283,19 @@ impl Gossip {
         self.announce_at = Some(now);
     }
 
-    fn may_rejoin(&mut self, now: Duration) -> bool {
-        let may = self.rejoined_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
-        if may {
+    /// Returns whether the rate limit allows a rejoin now, and records the rejoin if so.
+    fn try_record_rejoin(&mut self, now: Duration) -> bool {
+        let is_allowed = self.rejoined_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
+        if is_allowed {
             self.rejoined_at = Some(now);
         }
-        may
+        is_allowed
     }
 
-    fn known(&self, node: NodeId) -> Option<&foca::Member<Identity>> {
-        let mut all = self.foca.iter_membership_state();
-        all.find(|member| member.id().node == node)
+    fn find_member(&self, node: NodeId) -> Option<&foca::Member<Identity>> {
+        self.foca
+            .iter_membership_state()
+            .find(|member| member.id().node == node)
     }
 
     fn send(&mut self, to: NodeId, packet: Bytes, out: &mut Vec<Output>) {
@@ -310,10 +315,10 @@ impl Gossip {
             return;
         }
         self.counts.stalls += 1;
-        let more = late + PROBE_TIMEOUT;
-        let timers = std::mem::take(&mut self.timers).into_iter();
-        self.timers = timers
-            .map(|((at, number), timer)| ((at + more, number), timer))
+        let extension = late + PROBE_TIMEOUT;
+        self.timers = std::mem::take(&mut self.timers)
+            .into_iter()
+            .map(|((at, number), timer)| ((at + extension, number), timer))
             .collect();
     }
 
@@ -323,8 +328,8 @@ impl Gossip {
             && first.key().0 <= now
         {
             let timer = first.remove();
-            // An error only means that the timer came at the wrong time. foca recovers from that by
-            // itself.
+            // An error only means that the timer fired at the wrong time, from which foca recovers
+            // by itself.
             let _ = self.foca.handle_timer(timer, &mut self.runtime);
             self.handle_runtime(now, out);
         }
@@ -333,8 +338,8 @@ impl Gossip {
         }
     }
 
-    /// Announces this node to contacts that are not members, and asks for a newer layout that this
-    /// node lacks.
+    /// Announces this node to contacts that are not members, and requests a newer layout if one has
+    /// been announced.
     fn announce_to_contacts(&mut self, now: Duration, out: &mut Vec<Output>) {
         let has_contacts = !self.contacts.is_empty();
         self.announce_at = has_contacts.then(|| now + PROBE_INTERVAL);
@@ -350,11 +355,15 @@ impl Gossip {
             && version > self.layout
             && has_contacts
         {
-            // The node that announced the layout may be unreachable or not respond. So ask the
-            // other contacts in turn as well.
+            // The node that announced the layout may be unreachable or unresponsive, so also try
+            // the other contacts in turn.
             self.announcements += 1;
-            let others = self.contacts.iter().copied();
-            let other = others.cycle().nth(self.announcements % self.contacts.len());
+            let other = self
+                .contacts
+                .iter()
+                .copied()
+                .cycle()
+                .nth(self.announcements % self.contacts.len());
             let first =
                 (self.announcements % 2 == 1 && self.contacts.contains(&node)).then_some(node);
             out.extend(first.or(other).map(Output::RequestLayout));
@@ -385,8 +394,11 @@ impl Gossip {
             self.timers.insert((now + after, self.timer_count), timer);
         }
         if has_changed {
-            let all = self.foca.iter_membership_state();
-            let known = all.map(|member| member.id().node).collect();
+            let known = self
+                .foca
+                .iter_membership_state()
+                .map(|member| member.id().node)
+                .collect();
             self.broadcasts.get().retain_members(&known);
             out.push(Output::Changed);
         }
@@ -394,7 +406,7 @@ impl Gossip {
 
     /// Sends a node an announce message. The node responds with the members it knows.
     fn announce(&mut self, node: NodeId) {
-        let known = self.known(node).map(|member| member.id().clone());
+        let known = self.find_member(node).map(|member| member.id().clone());
         let to = known.unwrap_or_else(|| Identity::unknown(node));
         let _ = self.foca.announce(to, &mut self.runtime);
     }

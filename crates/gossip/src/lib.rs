@@ -6,13 +6,13 @@
 //! Updates are piggybacked on the probes. The `foca` crate implements this protocol. This crate
 //! adds what foca leaves to its users:
 //!
-//! - A node whose process was paused does not suspect others only because it has not read their
-//!   responses yet: see [`Gossip::handle`].
-//! - Generations: a node has a higher generation at every start, and information of a higher
-//!   generation replaces older information. So the others always use the address from the node's
-//!   latest start. A node that was declared down by mistake rejoins with a new generation.
-//! - Gossip spreads the version of the latest layout, but not the layout itself. A node that lacks
-//!   the layout learns which node to ask for it.
+//! - After a process pause, a node does not suspect members whose responses it merely has not read
+//!   yet: see [`Gossip::handle`].
+//! - Generations: a node's generation increases at every start, and information from a higher
+//!   generation replaces older information, so peers always use the address from the node's latest
+//!   start. A node that was wrongly declared down rejoins with a new generation.
+//! - Gossip spreads the latest layout version, but not the layout itself. A node that lacks the
+//!   layout learns which node to request it from.
 //!
 //! Like `quorate-node` this is a state machine: no clock, no socket, and random numbers from a
 //! seed. Its driver passes it packets, the time and the set of connected nodes, and carries out its
@@ -27,18 +27,19 @@
 //! use quorate_gossip::{Gossip, Identity, Input, Output};
 //! use quorate_ring::NodeId;
 //!
-//! let member = |node| {
-//!     let text = |port| format!("127.0.0.1:{port}");
+//! fn member(node: u64) -> Gossip {
 //!     let identity = Identity {
 //!         node: NodeId(node),
 //!         generation: 1,
 //!         name: format!("node-{node}"),
-//!         quic: text(7400 + node),
+//!         quic: format!("127.0.0.1:{}", 7400 + node),
 //!         http: String::new(),
 //!     };
 //!     Gossip::new(identity, node)
-//! };
-//! let (mut one, mut two) = (member(1), member(2));
+//! }
+//!
+//! let mut one = member(1);
+//! let mut two = member(2);
 //! let now = Duration::from_secs(1);
 //!
 //! // Node 1 has a connection to node 2 and announces itself. Node 2 responds with the members it

@@ -5,17 +5,16 @@ use std::fmt;
 use quorate_ring::NodeId;
 
 /// Maximum length of an address in bytes. A packet must have room for two identities and an update
-/// besides its own content. An address of 128 bytes is longer than any that people give their
-/// machines.
+/// besides its own content. Real-world addresses are shorter than 128 bytes.
 pub const ADDRESS_BYTES_MAX: usize = 128;
 
-/// Maximum length of a name in bytes: the same as for a layout's nodes.
+/// Maximum length of a node name in bytes, the same as in a layout.
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// A node in one of its generations.
+/// Identifies a node in a particular generation.
 ///
-/// Two identities are equal if node and generation are equal. Within one generation nothing else
-/// changes, so packets name their receiver by these two alone.
+/// Identities are compared by node and generation only. The other fields are constant within a
+/// generation, so packets identify their receiver by just these two.
 #[derive(Clone)]
 pub struct Identity {
     /// The node's id.
@@ -23,17 +22,17 @@ pub struct Identity {
     /// Increases with every start of the node, and whenever it rejoins after it was declared down.
     /// Of two identities of a node, the one with the higher generation wins.
     pub generation: u64,
-    /// The node's name for people, at most [`NAME_BYTES_MAX`] long.
+    /// The node's human-readable name, at most [`NAME_BYTES_MAX`] long.
     pub name: String,
     /// The `host:port` at which nodes reach it over QUIC, at most [`ADDRESS_BYTES_MAX`] long. Empty
     /// if the address in the layout is to be used.
     pub quic: String,
-    /// Its HTTP `host:port`, with the same limit. Empty if unknown.
+    /// The node's HTTP `host:port`, with the same limit. Empty if unknown.
     pub http: String,
 }
 
 impl Identity {
-    /// Clears the texts that are too long to be sent.
+    /// Clears any name or address that is too long to send.
     pub(crate) fn bounded(mut self) -> Identity {
         for (text, max) in [
             (&mut self.name, NAME_BYTES_MAX),
@@ -47,14 +46,14 @@ impl Identity {
         self
     }
 
-    /// The identity of a node of which only the id is known. Every identity that the node itself
-    /// announces wins against it.
+    /// A placeholder identity for a node known only by its id. Any identity that the node itself
+    /// announces supersedes it.
     pub(crate) fn unknown(node: NodeId) -> Identity {
-        Identity::named(node, 0)
+        Identity::short(node, 0)
     }
 
-    /// An identity as packets name their receiver: node and generation only.
-    pub(crate) fn named(node: NodeId, generation: u64) -> Identity {
+    /// The short form in which packets identify their receiver: node and generation only.
+    pub(crate) fn short(node: NodeId, generation: u64) -> Identity {
         Identity {
             node,
             generation,
@@ -109,11 +108,11 @@ pub enum State {
     /// The member did not respond to a probe and has not refuted the suspicion yet. Treat it as
     /// alive.
     Suspect,
-    /// The member did not refute in time, or announced that it leaves.
+    /// The member did not refute the suspicion in time, or announced that it is leaving.
     Down,
 }
 
-/// A member, as this node knows it.
+/// This node's view of a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
     /// The member's identity.

@@ -4,7 +4,7 @@
 //! the sender's incarnation, the receiver, the sender, and foca's own content (members and
 //! broadcasts). Only senders and members are encoded in full. Receivers and probed nodes are named
 //! by node and generation alone, because [`Identity`] compares only these. Numbers are big-endian.
-//! A text is preceded by its length in one byte.
+//! Strings have a one-byte length prefix.
 
 use bytes::{Buf, BufMut};
 use foca::{Header, Message, State};
@@ -28,19 +28,19 @@ mod kind {
     pub(super) const OUTDATED: u8 = 33;
 }
 
-/// Why bytes are not a valid packet, or why something cannot be encoded.
+/// An error while encoding or decoding a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum WireError {
     /// The packet has no room left. Nothing was written.
     #[error("gossip packet full")]
     Full,
-    /// The packet ends early, or has content that no member sends.
+    /// The packet is truncated or has invalid content.
     #[error("malformed gossip packet")]
     Malformed,
 }
 
-/// Notifies a member that its generation is superseded by this one. This is the only message that
-/// is not part of foca's protocol.
+/// Notifies a member that its generation has been superseded by `generation`. This is the only
+/// message that is not part of foca's protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StaleGenerationNotice {
     pub(crate) generation: u64,
@@ -56,10 +56,10 @@ impl StaleGenerationNotice {
 
     /// Returns `None` for one of foca's packets.
     pub(crate) fn decode(mut packet: &[u8]) -> Result<Option<StaleGenerationNotice>, WireError> {
-        if u8_of(&mut packet)? != kind::OUTDATED {
+        if read_u8(&mut packet)? != kind::OUTDATED {
             return Ok(None);
         }
-        let generation = u64_of(&mut packet)?;
+        let generation = read_u64(&mut packet)?;
         if packet.is_empty() {
             Ok(Some(StaleGenerationNotice { generation }))
         } else {
@@ -80,7 +80,7 @@ impl foca::Codec<Identity> for Codec {
         header: &Header<Identity>,
         mut buf: impl BufMut,
     ) -> Result<(), WireError> {
-        let (kind, third, probe) = match &header.message {
+        let (kind, third_party, probe) = match &header.message {
             Message::Ping(probe) => (kind::PING, None, Some(probe)),
             Message::Ack(probe) => (kind::ACK, None, Some(probe)),
             Message::PingReq {
@@ -105,16 +105,16 @@ impl foca::Codec<Identity> for Codec {
             Message::Broadcast => (kind::BROADCAST, None, None),
             Message::TurnUndead => (kind::TURN_UNDEAD, None, None),
         };
-        let size = 3 + 16 + size_of_identity(&header.src) + third.map_or(0, |_| 16) + 1;
+        let size = 3 + 16 + size_of_identity(&header.src) + third_party.map_or(0, |_| 16) + 1;
         if buf.remaining_mut() < size {
             return Err(WireError::Full);
         }
         buf.put_u8(kind);
         buf.put_u16(header.src_incarnation);
-        put_name(&mut buf, &header.dst);
+        put_short_identity(&mut buf, &header.dst);
         put_identity(&mut buf, &header.src);
-        if let Some(third) = third {
-            put_name(&mut buf, third);
+        if let Some(third_party) = third_party {
+            put_short_identity(&mut buf, third_party);
         }
         if let Some(probe) = probe {
             buf.put_u8(*probe);
@@ -124,28 +124,28 @@ impl foca::Codec<Identity> for Codec {
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Identity>, WireError> {
         let buf = &mut buf;
-        let kind = u8_of(buf)?;
-        let src_incarnation = u16_of(buf)?;
-        let dst = name_of(buf)?;
-        let src = identity_of(buf)?;
+        let kind = read_u8(buf)?;
+        let src_incarnation = read_u16(buf)?;
+        let dst = read_short_identity(buf)?;
+        let src = read_identity(buf)?;
         let message = match kind {
-            kind::PING => Message::Ping(u8_of(buf)?),
-            kind::ACK => Message::Ack(u8_of(buf)?),
+            kind::PING => Message::Ping(read_u8(buf)?),
+            kind::ACK => Message::Ack(read_u8(buf)?),
             kind::PING_REQ => Message::PingReq {
-                target: name_of(buf)?,
-                probe_number: u8_of(buf)?,
+                target: read_short_identity(buf)?,
+                probe_number: read_u8(buf)?,
             },
             kind::INDIRECT_PING => Message::IndirectPing {
-                origin: name_of(buf)?,
-                probe_number: u8_of(buf)?,
+                origin: read_short_identity(buf)?,
+                probe_number: read_u8(buf)?,
             },
             kind::INDIRECT_ACK => Message::IndirectAck {
-                target: name_of(buf)?,
-                probe_number: u8_of(buf)?,
+                target: read_short_identity(buf)?,
+                probe_number: read_u8(buf)?,
             },
             kind::FORWARDED_ACK => Message::ForwardedAck {
-                origin: name_of(buf)?,
-                probe_number: u8_of(buf)?,
+                origin: read_short_identity(buf)?,
+                probe_number: read_u8(buf)?,
             },
             kind::ANNOUNCE => Message::Announce,
             kind::FEED => Message::Feed,
@@ -182,18 +182,18 @@ impl foca::Codec<Identity> for Codec {
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Identity>, WireError> {
         let buf = &mut buf;
-        let state = match u8_of(buf)? {
+        let state = match read_u8(buf)? {
             0 => State::Alive,
             1 => State::Suspect,
             2 => State::Down,
             _ => return Err(WireError::Malformed),
         };
-        let incarnation = u16_of(buf)?;
-        Ok(foca::Member::new(identity_of(buf)?, incarnation, state))
+        let incarnation = read_u16(buf)?;
+        Ok(foca::Member::new(read_identity(buf)?, incarnation, state))
     }
 }
 
-fn texts(identity: &Identity) -> [(&String, usize); 3] {
+fn string_fields(identity: &Identity) -> [(&String, usize); 3] {
     [
         (&identity.name, NAME_BYTES_MAX),
         (&identity.quic, ADDRESS_BYTES_MAX),
@@ -202,40 +202,42 @@ fn texts(identity: &Identity) -> [(&String, usize); 3] {
 }
 
 fn size_of_identity(identity: &Identity) -> usize {
-    let texts = texts(identity).into_iter();
-    16 + texts.map(|(text, _)| 1 + text.len()).sum::<usize>()
+    16 + string_fields(identity)
+        .into_iter()
+        .map(|(text, _)| 1 + text.len())
+        .sum::<usize>()
 }
 
-fn put_name(buf: &mut impl BufMut, identity: &Identity) {
+fn put_short_identity(buf: &mut impl BufMut, identity: &Identity) {
     buf.put_u64(identity.node.0);
     buf.put_u64(identity.generation);
 }
 
 fn put_identity(buf: &mut impl BufMut, identity: &Identity) {
-    put_name(buf, identity);
-    for (text, _) in texts(identity) {
+    put_short_identity(buf, identity);
+    for (text, _) in string_fields(identity) {
         let length = u8::try_from(text.len()).expect("`Identity::bounded` limits the length");
         buf.put_u8(length);
         buf.put_slice(text.as_bytes());
     }
 }
 
-fn name_of(buf: &mut impl Buf) -> Result<Identity, WireError> {
-    let node = NodeId(u64_of(buf)?);
-    Ok(Identity::named(node, u64_of(buf)?))
+fn read_short_identity(buf: &mut impl Buf) -> Result<Identity, WireError> {
+    let node = NodeId(read_u64(buf)?);
+    Ok(Identity::short(node, read_u64(buf)?))
 }
 
-fn identity_of(buf: &mut impl Buf) -> Result<Identity, WireError> {
-    let mut identity = name_of(buf)?;
-    identity.name = text_of(buf, NAME_BYTES_MAX)?;
-    identity.quic = text_of(buf, ADDRESS_BYTES_MAX)?;
-    identity.http = text_of(buf, ADDRESS_BYTES_MAX)?;
+fn read_identity(buf: &mut impl Buf) -> Result<Identity, WireError> {
+    let mut identity = read_short_identity(buf)?;
+    identity.name = read_string(buf, NAME_BYTES_MAX)?;
+    identity.quic = read_string(buf, ADDRESS_BYTES_MAX)?;
+    identity.http = read_string(buf, ADDRESS_BYTES_MAX)?;
     Ok(identity)
 }
 
-/// Reads a text. Texts are shown to people, so control characters and whitespace are rejected.
-fn text_of(buf: &mut impl Buf, max: usize) -> Result<String, WireError> {
-    let length = usize::from(u8_of(buf)?);
+/// Reads a string. These are displayed to users, so control characters and whitespace are rejected.
+fn read_string(buf: &mut impl Buf, max: usize) -> Result<String, WireError> {
+    let length = usize::from(read_u8(buf)?);
     if length > max || buf.remaining() < length {
         return Err(WireError::Malformed);
     }
@@ -249,15 +251,15 @@ fn text_of(buf: &mut impl Buf, max: usize) -> Result<String, WireError> {
     }
 }
 
-fn u8_of(buf: &mut impl Buf) -> Result<u8, WireError> {
+fn read_u8(buf: &mut impl Buf) -> Result<u8, WireError> {
     buf.try_get_u8().map_err(|_| WireError::Malformed)
 }
 
-fn u16_of(buf: &mut impl Buf) -> Result<u16, WireError> {
+fn read_u16(buf: &mut impl Buf) -> Result<u16, WireError> {
     buf.try_get_u16().map_err(|_| WireError::Malformed)
 }
 
-pub(crate) fn u64_of(buf: &mut impl Buf) -> Result<u64, WireError> {
+pub(crate) fn read_u64(buf: &mut impl Buf) -> Result<u64, WireError> {
     buf.try_get_u64().map_err(|_| WireError::Malformed)
 }
 

@@ -1,31 +1,33 @@
 //! Merkle trees (Merkle, 1987) for anti-entropy, as in section 4.7 of the Dynamo paper. Two
-//! replicas compare them to find the keys that differ without sending each other everything.
+//! replicas compare their trees to find divergent keys without transferring all their data.
 //!
-//! Every key has a *position*, 64 bits of a hash. The position and the digest of the key's live
-//! values give its *leaf*, 128 bits of another hash. The sum of a range of positions is the sum of
-//! its leaves. So when one key changes, every sum over it can be updated without looking at the
-//! other keys.
+//! Every key has a *position*, a 64-bit hash. Its *leaf* is a 128-bit hash of the position and the
+//! digest of the key's live values. The sum of a range of positions is the sum of its leaves, so a
+//! change to one key updates every enclosing sum without reading the other keys.
 //!
-//! Two replicas compare the sum of everything, then the sums of the 256 parts of each range that
-//! differs, and so on until a range holds few keys. Then they send each other these keys.
+//! Two replicas compare their root sums, then the sums of the 256 parts of each range that differs,
+//! and recurse until a range holds few keys. They then exchange those keys.
 //!
 //! ```
 //! use quorate_merkle::{Range, Tree, leaf, position};
 //!
-//! let (mut mine, mut theirs) = (Tree::new(), Tree::new());
+//! let mut local = Tree::new();
+//! let mut remote = Tree::new();
 //! for key in [&b"milk"[..], b"eggs", b"flour"] {
-//!     let at = position(&[7; 16], key);
-//!     mine.add(at, leaf(at, &[1; 16]));
-//!     theirs.add(at, leaf(at, &[1; 16]));
+//!     let pos = position(&[7; 16], key);
+//!     local.add(pos, leaf(pos, &[1; 16]));
+//!     remote.add(pos, leaf(pos, &[1; 16]));
 //! }
-//! assert_eq!(mine.root(), theirs.root());
-//! let at = position(&[7; 16], b"milk");
-//! theirs.remove(at, leaf(at, &[1; 16])); // they have lost it
-//! theirs.add(at, leaf(at, &[2; 16])); // and got another value
-//! assert_ne!(mine.root(), theirs.root());
-//! let differing = Range::ALL.differing(&mine.children(), &theirs.children());
+//! assert_eq!(local.root(), remote.root());
+//!
+//! // Overwrite one key on the remote replica.
+//! let pos = position(&[7; 16], b"milk");
+//! remote.remove(pos, leaf(pos, &[1; 16]));
+//! remote.add(pos, leaf(pos, &[2; 16]));
+//! assert_ne!(local.root(), remote.root());
+//! let differing = Range::ALL.differing(&local.children(), &remote.children());
 //! assert_eq!(differing.len(), 1);
-//! assert!(differing[0].contains(at));
+//! assert!(differing[0].contains(pos));
 //! ```
 //!
 //! Unlike in Merkle's tree, an inner node is not the hash of its children but their sum modulo
@@ -33,13 +35,13 @@
 //! collide. Keys and dots are hashed by blake3, and an attacker who can write to a replica directly
 //! could do greater harm than that.
 //!
-//! The crate is pure: no clock, no randomness, no input or output.
+//! The crate is pure: it uses no clock, randomness or I/O.
 
 mod tree;
 
 pub use tree::Tree;
 
-/// The position of a key in a partition's order of hashes.
+/// Returns a key's position in its partition's hash order.
 ///
 /// `bucket` identifies the generation of the bucket.
 #[must_use]
@@ -47,11 +49,11 @@ pub fn position(bucket: &[u8; 16], key: &[u8]) -> u64 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(bucket);
     hasher.update(key);
-    let first = hasher.finalize();
-    u64::from_be_bytes(*first.as_bytes().first_chunk().expect("a hash has 32 bytes"))
+    let hash = hasher.finalize();
+    u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
 }
 
-/// The leaf of the key at this position, if its live values have this digest.
+/// Returns the leaf hash for a key's position and the digest of its live values.
 #[must_use]
 pub fn leaf(position: u64, digest: &[u8; 16]) -> HashSum {
     let mut bytes = [0; 24];
@@ -63,7 +65,7 @@ pub fn leaf(position: u64, digest: &[u8; 16]) -> HashSum {
     ))
 }
 
-/// The sum of some leaves, modulo 2^128. The sum of no leaves is zero.
+/// A sum of leaf hashes, modulo 2^128. The empty sum is zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct HashSum(pub u128);
 
@@ -86,15 +88,15 @@ impl HashSum {
 pub struct Range {
     /// The lowest position.
     first: u64,
-    /// Number of bytes that all positions share.
+    /// The length of the shared prefix, in bytes.
     depth: u8,
 }
 
-/// The greatest depth of a range: it then has a single position.
+/// The maximum depth, at which a range contains a single position.
 const DEPTH_MAX: u8 = 8;
 
 impl Range {
-    /// Every position.
+    /// The range of all positions.
     pub const ALL: Range = Range { first: 0, depth: 0 };
 
     /// The positions that share the first `depth` bytes of `first`. `None` if `depth` is above 8,
@@ -117,7 +119,7 @@ impl Range {
         self.first | self.span()
     }
 
-    /// Number of bytes that all its positions share.
+    /// The length of the shared prefix, in bytes.
     #[must_use]
     pub fn depth(self) -> u8 {
         self.depth
@@ -138,7 +140,7 @@ impl Range {
         (self.first..=self.last()).contains(&position)
     }
 
-    /// Which of the range's 256 parts contains a position. The position must be in the range.
+    /// Returns the index of the child range that contains `position`, which must be in this range.
     ///
     /// # Panics
     /// If the range is a single position.
@@ -151,7 +153,7 @@ impl Range {
         (position >> (56 - 8 * self.depth)) as u8
     }
 
-    /// One of the range's 256 parts.
+    /// Returns the child range with this index. A range splits into 256 equal parts.
     ///
     /// # Panics
     /// If the range is a single position.
@@ -167,24 +169,25 @@ impl Range {
         }
     }
 
-    /// The parts whose sums differ, in ascending order. A part that is not listed has the sum zero.
+    /// Returns the child ranges whose sums differ, in ascending order. An unlisted part has a sum
+    /// of zero.
     ///
     /// # Panics
     /// If the range is a single position.
     #[must_use]
-    pub fn differing(self, mine: &[(u8, HashSum)], theirs: &[(u8, HashSum)]) -> Vec<Range> {
-        let mut all = [(HashSum::default(), HashSum::default()); 256];
-        for (part, sum) in mine {
-            all[usize::from(*part)].0 = *sum;
+    pub fn differing(self, local: &[(u8, HashSum)], remote: &[(u8, HashSum)]) -> Vec<Range> {
+        let mut local_sums = [HashSum::default(); 256];
+        for (part, sum) in local {
+            local_sums[usize::from(*part)] = *sum;
         }
-        for (part, sum) in theirs {
-            all[usize::from(*part)].1 = *sum;
+        let mut remote_sums = [HashSum::default(); 256];
+        for (part, sum) in remote {
+            remote_sums[usize::from(*part)] = *sum;
         }
-        let differ = (0..=255u8).filter(|part| {
-            let (mine, theirs) = all[usize::from(*part)];
-            mine != theirs
-        });
-        differ.map(|part| self.child(part)).collect()
+        (0..=255u8)
+            .filter(|&part| local_sums[usize::from(part)] != remote_sums[usize::from(part)])
+            .map(|part| self.child(part))
+            .collect()
     }
 }
 
@@ -196,7 +199,7 @@ pub struct RangeHasher {
 }
 
 impl RangeHasher {
-    /// Starts with no keys. The range must have more than one position.
+    /// Creates an empty hasher. The range must contain more than one position.
     #[must_use]
     pub fn new(range: Range) -> RangeHasher {
         RangeHasher {
@@ -205,7 +208,7 @@ impl RangeHasher {
         }
     }
 
-    /// Adds the next key. Keys must come in ascending order of positions.
+    /// Adds a key's leaf. Keys must be added in ascending position order.
     pub fn add(&mut self, position: u64, leaf: HashSum) {
         let part = self.range.part(position);
         match self.parts.last_mut() {
@@ -214,7 +217,7 @@ impl RangeHasher {
         }
     }
 
-    /// The sums of the parts that have keys, in ascending order.
+    /// Returns the sums of the non-empty parts, in ascending order.
     #[must_use]
     pub fn finish(self) -> Vec<(u8, HashSum)> {
         self.parts
@@ -223,6 +226,8 @@ impl RangeHasher {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -243,57 +248,64 @@ mod tests {
         assert_eq!(single.first(), single.last());
     }
 
+    /// Hashes the keys in `range`. `digests` maps each key's position to its digest byte.
+    fn child_sums(digests: &BTreeMap<u64, u8>, range: Range) -> Vec<(u8, HashSum)> {
+        let mut hasher = RangeHasher::new(range);
+        for (pos, digest) in digests.range(range.first()..=range.last()) {
+            hasher.add(*pos, leaf(*pos, &[*digest; 16]));
+        }
+        hasher.finish()
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig {
             failure_persistence: None,
             ..ProptestConfig::default()
         })]
 
-        /// Descending into the parts that differ finds exactly the keys that differ, for any two
-        /// sets.
+        /// For any two key sets, recursing into the differing ranges finds exactly the divergent
+        /// keys.
         #[test]
         fn comparing_hashes_finds_exactly_the_different_keys(
             shared in prop::collection::btree_map(any::<u64>(), any::<u8>(), 0..50),
-            mine in prop::collection::btree_map(any::<u64>(), any::<u8>(), 0..5),
-            theirs in prop::collection::btree_map(any::<u64>(), any::<u8>(), 0..5),
+            local_only in prop::collection::btree_map(any::<u64>(), any::<u8>(), 0..5),
+            remote_only in prop::collection::btree_map(any::<u64>(), any::<u8>(), 0..5),
         ) {
-            let with = |own: &std::collections::BTreeMap<u64, u8>| {
-                let mut all = shared.clone();
-                all.extend(own.iter().map(|(k, v)| (*k, *v)));
-                all
-            };
-            let (mine, theirs) = (with(&mine), with(&theirs));
-            let sums = |of: &std::collections::BTreeMap<u64, u8>, range: Range| {
-                let mut adder = RangeHasher::new(range);
-                for (at, digest) in of.range(range.first()..=range.last()) {
-                    adder.add(*at, leaf(*at, &[*digest; 16]));
-                }
-                adder.finish()
-            };
+            let mut local = shared.clone();
+            local.extend(local_only);
+            let mut remote = shared;
+            remote.extend(remote_only);
+
             let mut found = Vec::new();
-            let mut open = vec![Range::ALL];
-            while let Some(range) = open.pop() {
+            let mut pending = vec![Range::ALL];
+            while let Some(range) = pending.pop() {
                 if range.first() == range.last() {
                     found.push(range.first());
                 } else {
-                    open.extend(range.differing(&sums(&mine, range), &sums(&theirs, range)));
+                    let local_sums = child_sums(&local, range);
+                    let remote_sums = child_sums(&remote, range);
+                    pending.extend(range.differing(&local_sums, &remote_sums));
                 }
             }
             found.sort_unstable();
-            let keys = mine.keys().chain(theirs.keys());
-            let mut expected: Vec<u64> =
-                keys.filter(|k| mine.get(k) != theirs.get(k)).copied().collect();
+            let mut expected: Vec<u64> = local
+                .keys()
+                .chain(remote.keys())
+                .filter(|key| local.get(key) != remote.get(key))
+                .copied()
+                .collect();
             expected.sort_unstable();
             expected.dedup();
             prop_assert_eq!(found, expected);
+
             let mut tree = Tree::new();
-            for (at, digest) in &mine {
-                tree.add(*at, leaf(*at, &[*digest; 16]));
+            for (pos, digest) in &local {
+                tree.add(*pos, leaf(*pos, &[*digest; 16]));
             }
-            prop_assert_eq!(tree.children(), sums(&mine, Range::ALL));
-            prop_assert_eq!(tree.count(), mine.len() as u64);
-            for (at, digest) in &mine {
-                tree.remove(*at, leaf(*at, &[*digest; 16]));
+            prop_assert_eq!(tree.children(), child_sums(&local, Range::ALL));
+            prop_assert_eq!(tree.count(), local.len() as u64);
+            for (pos, digest) in &local {
+                tree.remove(*pos, leaf(*pos, &[*digest; 16]));
             }
             prop_assert_eq!(tree, Tree::new());
         }

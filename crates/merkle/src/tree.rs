@@ -2,9 +2,9 @@
 
 use crate::{HashSum, Range};
 
-/// The sums of the 256 parts of the whole range, and the number of keys in each. A part with many
-/// keys may also have the sums of its own 256 parts: it is *detailed*. All deeper sums are computed
-/// from the keys when they are requested. So a tree takes 8 KiB, and 4 KiB for each detailed part.
+/// The sum and key count of each of the root's 256 parts. A part with many keys may be *detailed*,
+/// which means that it also caches the sums of its own 256 parts. Deeper sums are computed from the
+/// keys on demand, so a tree takes 8 KiB plus 4 KiB per detailed part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
     parts: Vec<ChildHashes>,
@@ -26,7 +26,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// A tree without keys. None of its parts will be detailed.
+    /// Creates an empty tree that caches only first-level sums.
     #[must_use]
     pub fn new() -> Tree {
         Tree {
@@ -35,7 +35,7 @@ impl Tree {
         }
     }
 
-    /// A tree without keys, whose parts will all be detailed until [`Tree::drop_details`].
+    /// Creates an empty tree that also caches all second-level sums, until [`Tree::drop_details`].
     #[must_use]
     pub fn detailed() -> Tree {
         Tree {
@@ -44,7 +44,7 @@ impl Tree {
         }
     }
 
-    /// Keeps the details only of the parts that have at least `keys_min` keys.
+    /// Discards the second-level sums of parts with fewer than `keys_min` keys.
     pub fn drop_details(&mut self, keys_min: usize) {
         self.adds_details = false;
         for part in &mut self.parts {
@@ -54,11 +54,15 @@ impl Tree {
         }
     }
 
-    /// The greatest number of keys in a part that is not detailed.
+    /// Returns the largest key count among the parts without second-level sums.
     #[must_use]
     pub fn most_keys_without_details(&self) -> usize {
-        let plain = self.parts.iter().filter(|part| part.details.is_none());
-        plain.map(|part| part.count as usize).max().unwrap_or(0)
+        self.parts
+            .iter()
+            .filter(|part| part.details.is_none())
+            .map(|part| part.count as usize)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Adds the leaf of a key.
@@ -68,21 +72,23 @@ impl Tree {
             part.details = Some(Box::new([HashSum::default(); 256]));
         }
         part.count = part.count.saturating_add(1);
-        part.change(position, |sum| sum.plus(leaf));
+        part.update_sums(position, |sum| sum.plus(leaf));
     }
 
     /// Removes the leaf of a key.
     pub fn remove(&mut self, position: u64, leaf: HashSum) {
         let part = &mut self.parts[usize::from(Range::ALL.part(position))];
         part.count = part.count.saturating_sub(1);
-        part.change(position, |sum| sum.minus(leaf));
+        part.update_sums(position, |sum| sum.minus(leaf));
     }
 
-    /// The sum of everything.
+    /// Returns the root hash, which is the sum of all leaves.
     #[must_use]
     pub fn root(&self) -> HashSum {
-        let sums = self.parts.iter().map(|part| part.sum);
-        sums.fold(HashSum::default(), HashSum::plus)
+        self.parts
+            .iter()
+            .map(|part| part.sum)
+            .fold(HashSum::default(), HashSum::plus)
     }
 
     /// The number of keys.
@@ -97,26 +103,26 @@ impl Tree {
         self.parts.iter().all(|part| part.count == 0)
     }
 
-    /// The sums of the parts that have keys, in ascending order.
+    /// Returns the sums of the root's non-empty parts, in ascending order.
     #[must_use]
     pub fn children(&self) -> Vec<(u8, HashSum)> {
-        with_keys(self.parts.iter().map(|part| part.sum))
+        non_empty_parts(self.parts.iter().map(|part| part.sum))
     }
 
-    /// The number of keys in a range, and the sums of its parts that have keys. `None` if the tree
-    /// does not have these sums.
+    /// Returns a range's key count and the sums of its non-empty parts, or `None` if they are not
+    /// cached.
     #[must_use]
     pub fn hashes_in(&self, range: Range) -> Option<(u64, Vec<(u8, HashSum)>)> {
         let part = &self.parts[usize::from(Range::ALL.part(range.first()))];
         match (range.depth(), &part.details) {
             (0, _) => Some((self.count(), self.children())),
-            (1, Some(sums)) => Some((u64::from(part.count), with_keys(sums.iter().copied()))),
+            (1, Some(sums)) => Some((u64::from(part.count), non_empty_parts(sums.iter().copied()))),
             _ => None,
         }
     }
 
-    /// Encodes the tree. For each part that has keys: its number, its count, its sum, whether it is
-    /// detailed, and its details. All numbers are big-endian.
+    /// Encodes each non-empty part as its index, key count, sum, a flag for second-level sums, and
+    /// those sums. All numbers are big-endian.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -152,20 +158,22 @@ impl Tree {
 }
 
 impl ChildHashes {
-    fn change(&mut self, position: u64, change: impl Fn(HashSum) -> HashSum) {
-        self.sum = change(self.sum);
+    fn update_sums(&mut self, position: u64, update: impl Fn(HashSum) -> HashSum) {
+        self.sum = update(self.sum);
         if let Some(details) = &mut self.details {
-            let own = Range::ALL.child(Range::ALL.part(position));
-            let sum = &mut details[usize::from(own.part(position))];
-            *sum = change(*sum);
+            let range = Range::ALL.child(Range::ALL.part(position));
+            let sum = &mut details[usize::from(range.part(position))];
+            *sum = update(*sum);
         }
     }
 }
 
-/// Numbers the sums of 256 parts, and leaves out the empty parts.
-fn with_keys(sums: impl Iterator<Item = HashSum>) -> Vec<(u8, HashSum)> {
-    let all = (0..=255u8).zip(sums);
-    all.filter(|(_, sum)| *sum != HashSum::default()).collect()
+/// Pairs each of 256 sums with its index, omitting the empty parts.
+fn non_empty_parts(sums: impl Iterator<Item = HashSum>) -> Vec<(u8, HashSum)> {
+    (0..=255u8)
+        .zip(sums)
+        .filter(|(_, sum)| *sum != HashSum::default())
+        .collect()
 }
 
 /// Removes the first `N` bytes, and returns them.
@@ -185,20 +193,20 @@ mod tests {
         let large = Range::ALL.child(7);
         let in_large = (0..200).map(|i| large.first() + (i << 47));
         let mut tree = Tree::detailed();
-        for at in in_large.clone().chain([1, 2]) {
-            tree.add(at, leaf(at, &[1; 16]));
+        for position in in_large.clone().chain([1, 2]) {
+            tree.add(position, leaf(position, &[1; 16]));
         }
         tree.drop_details(100);
         assert_eq!(tree.most_keys_without_details(), 2);
         assert_eq!(tree.hashes_in(Range::ALL.child(0)), None);
 
-        let mut adder = RangeHasher::new(large);
-        for at in in_large {
-            tree.remove(at, leaf(at, &[1; 16]));
-            tree.add(at, leaf(at, &[2; 16]));
-            adder.add(at, leaf(at, &[2; 16]));
+        let mut hasher = RangeHasher::new(large);
+        for position in in_large {
+            tree.remove(position, leaf(position, &[1; 16]));
+            tree.add(position, leaf(position, &[2; 16]));
+            hasher.add(position, leaf(position, &[2; 16]));
         }
-        assert_eq!(tree.hashes_in(large), Some((200, adder.finish())));
+        assert_eq!(tree.hashes_in(large), Some((200, hasher.finish())));
 
         let encoded = tree.encode();
         assert_eq!(Tree::decode(&encoded), Some(tree));

@@ -59,7 +59,8 @@ fn added(model: &Model, range: Range) -> Vec<(u8, HashSum)> {
 /// Descends into ranges whose sums differ, until a range holds no more than `few` keys of both sets
 /// together. Returns the keys that differ, and the ranges that were compared.
 fn descend(mine: &Model, theirs: &Model, few: usize) -> (BTreeSet<u8>, Vec<Range>) {
-    let (mut found, mut looked) = (BTreeSet::new(), Vec::new());
+    let mut found = BTreeSet::new();
+    let mut looked = Vec::new();
     let mut open = vec![Range::ALL];
     if tree_of(mine).root() == tree_of(theirs).root() {
         open.clear();
@@ -70,7 +71,8 @@ fn descend(mine: &Model, theirs: &Model, few: usize) -> (BTreeSet<u8>, Vec<Range
             let keys = model.iter().filter(|(key, _)| range.contains(at(**key)));
             keys.map(|(key, value)| (*key, *value)).collect()
         };
-        let (a, b) = (inside(mine), inside(theirs));
+        let a = inside(mine);
+        let b = inside(theirs);
         if a.len() + b.len() <= few || range.first() == range.last() {
             found.extend(differing(&a, &b));
         } else {
@@ -124,7 +126,8 @@ proptest! {
     fn an_updated_tree_equals_a_rebuilt_one(
         edits in prop::collection::vec((any::<u8>(), prop::option::of(any::<u8>())), 0..200)
     ) {
-        let (mut model, mut tree) = (Model::new(), Tree::new());
+        let mut model = Model::new();
+        let mut tree = Tree::new();
         for (key, value) in edits {
             if let Some(before) = model.remove(&key) {
                 tree.remove(at(key), leaf_of(key, before));

@@ -1,13 +1,13 @@
 //! Admission control: an adaptive concurrency limit, with fair queueing and CoDel in front of it
 //! (Nichols and Jacobson, 2012; Maurer, "Fail at Scale", 2015).
 //!
-//! An overloaded cluster has queues in many places: sockets, tasks, QUIC streams and disks, also on
-//! other nodes. Only the latency of requests shows all of them. If it stays above its target, the
-//! node limits the requests in flight. Further requests then wait here, where they have not begun.
-//! Each [`Flow`] has a queue, and the flows get equal shares of the thread's time. A queue that
-//! stays non-empty sheds its requests.
+//! An overloaded cluster has queues in many places, on this node and on others: sockets, tasks,
+//! QUIC streams and disks. Only request latency reflects all of them. If latency remains above its
+//! target, the node limits the requests in flight, and further requests wait here before any work
+//! is spent on them. Each [`Flow`] has its own queue, and all flows get equal shares of the
+//! thread's time. A queue that does not drain sheds its requests.
 //!
-//! The limit counts work: a request weighs as much as the recent requests of its flow have cost.
+//! The limit is weighted: a request's weight is the average cost of its flow's recent requests.
 //! Heavy requests are also paced while other flows send light ones.
 
 use std::collections::BTreeMap;
@@ -17,46 +17,51 @@ use quorate_protocol::{FairQueue, Flow, Header, RESERVED_PREFIX, Request, Respon
 
 use crate::time::Time;
 
-/// How much longer than its base latency the median request may take.
+/// The maximum by which the median request latency may exceed the base latency.
 const LATENCY_TARGET: Duration = Duration::from_millis(50);
-/// The time between two changes of the limit.
+/// The interval at which the concurrency limit is adjusted.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The limit falls only after this many slow intervals in a row.
+/// The limit is lowered only after this many consecutive slow intervals.
 const SLOW_INTERVALS_MIN: u32 = 2;
-/// With a lower limit, group commits would be small, and throughput would fall. Queues shed only
-/// while the node has more requests than this.
+/// The lowest concurrency limit. Below it, group commits would be small and throughput would fall.
+/// Queues shed only while the node has more requests than this.
 const LIMIT_MIN: usize = 64;
-/// A request weighs 1 for each such time that it costs, and at least 1.
+/// The thread time that corresponds to one unit of weight. Every request weighs at least 1.
 const TIME_PER_WEIGHT: Duration = Duration::from_micros(250);
-/// A request is heavy from this weight on.
+/// The weight at which a request is considered heavy.
 const HEAVY_WEIGHT: usize = 8;
-/// Beside light requests, an overloaded node gives a heavy class one part in this many of its time.
-/// Each step of a light request would otherwise wait for a heavy step, on every node.
+/// While an overloaded node also serves light requests, a heavy queue gets at most 1/`HEAVY_SHARE`
+/// of its time. Otherwise each step of a light request would wait for a heavy step, on every node.
 const HEAVY_SHARE: u32 = 2;
 /// The half-life of the measured cost of a flow.
 const USAGE_HALF_LIFE: Duration = Duration::from_secs(1);
-/// A batch with more writes is large. The core needs about as long for it as for ten gets.
+/// A batch with more writes than this is large. A batch of this size costs about as much as ten
+/// gets.
 const SMALL_BATCH_WRITES: usize = 32;
-/// The limit is lifted, and a queue stops shedding, if this was not needed for so long.
+/// The limit is lifted, and a queue stops shedding, after this long without being needed.
 const RECOVERY: Duration = Duration::from_secs(1);
-/// An older request does not count against the limit, because it probably waits for a failed node.
+/// A request in flight for longer stops counting against the limit, because it is probably waiting
+/// for a failed node.
 const IN_FLIGHT_TIME_MAX: Duration = Duration::from_secs(1);
-/// A queue begins to shed if it has not been empty for this long. A shorter burst only waits.
+/// A queue starts shedding once it has been non-empty for this long, so shorter bursts are
+/// absorbed.
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
-/// While a queue sheds, it rejects the requests that have waited this long.
+/// A shedding queue rejects requests that have waited this long.
 const QUEUE_TARGET: Duration = Duration::from_millis(20);
-/// Only the first so many queues are searched for a request that may begin.
+/// The maximum number of queues to search for an admissible request.
 const CANDIDATES_MAX: usize = 8;
-/// A queue that sheds is full with this many requests.
+/// The length at which a shedding queue is considered full.
 const FULL_QUEUE_REQUESTS: usize = 16;
-/// The longest wait, also with backpressure. A request waits here for half of its timeout at most.
+/// The maximum queueing time, even with backpressure. A request also never waits for more than half
+/// its timeout.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// The memory of all queues. Beyond it, requests leave them at once.
+/// The memory limit for all queues. Above it, queued requests are admitted or shed immediately.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
-/// The memory of a queued request, besides its keys and values.
+/// The memory overhead of a queued request, excluding its keys and values.
 const REQUEST_BYTES: usize = 1024;
 
-/// Counts one request against the concurrency limit. Return it by [`AdmissionController::finish`].
+/// Counts one request against the concurrency limit. Release it with
+/// [`AdmissionController::finish`].
 #[derive(PartialEq, Eq, Debug)]
 pub struct Permit {
     number: u64,
@@ -73,8 +78,8 @@ pub enum AdmissionDecision<T> {
     Shed(T),
 }
 
-/// The requests that share a queue. Small requests do not wait behind the large batches of their
-/// flow.
+/// Identifies a queue. Large batches are queued separately, so that a flow's small requests do not
+/// wait behind them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct QueueKey {
     flow: Flow,
@@ -94,20 +99,20 @@ impl<T> QueuedRequest<T> {
     }
 }
 
-/// The recent requests of a class.
+/// The recent resource usage of one queue.
 #[derive(Debug, Default)]
 struct QueueUsage {
     queued_bytes: usize,
-    /// Since when its queue is not empty.
+    /// When the queue last became non-empty.
     queued_since: Time,
-    /// Its queue sheds until this time.
+    /// The queue sheds requests until this time.
     sheds_until: Time,
-    /// When its next request is within [`HEAVY_SHARE`].
+    /// The earliest time at which the next request fits within [`HEAVY_SHARE`].
     paced_until: Time,
-    /// The weight of its requests in flight.
+    /// The total weight of the queue's requests in flight.
     in_flight: usize,
-    /// Its ended requests, and the time of all its requests. Both decay with [`USAGE_HALF_LIFE`].
-    /// So a new class looks expensive until its first requests have ended.
+    /// The number of finished requests, and the thread time of all requests. Both decay with
+    /// [`USAGE_HALF_LIFE`]. A new queue looks expensive until its first requests finish.
     requests: u32,
     time: Duration,
 }
@@ -120,11 +125,11 @@ impl QueueUsage {
     }
 }
 
-/// The admission control of one node. Its driver owns it, and `T` is the driver's request.
+/// Admission control for one node. The driver owns it, and `T` is the driver's request type.
 ///
 /// The driver calls [`AdmissionController::poll`] after arrivals and responses, at
-/// [`AdmissionController::wake_at`], and several times a second. It reports the time of each
-/// request by [`AdmissionController::charge`].
+/// [`AdmissionController::wake_at`], and several times a second. It reports the time spent on each
+/// request with [`AdmissionController::charge`].
 #[derive(Debug)]
 pub struct AdmissionController<T> {
     queues: FairQueue<QueueKey, QueuedRequest<T>>,
@@ -133,12 +138,12 @@ pub struct AdmissionController<T> {
     next_decay_at: Time,
     /// No queue has anything to shed before this time.
     next_check_at: Time,
-    /// When a request has last left its queue after a long wait.
+    /// When a request last left its queue after a long wait.
     late_at: Option<Time>,
-    /// The flow of the latest light request, and its arrival.
+    /// The flow and arrival time of the latest light request.
     latest_light: Option<(Flow, Time)>,
     queued_bytes: usize,
-    /// The permits that count, by their numbers, each with the time when it was given.
+    /// The permits that count against the limit and their issue times, by permit number.
     in_flight: BTreeMap<u64, (Time, Permit)>,
     in_flight_weight: usize,
     last_permit: u64,
@@ -172,12 +177,14 @@ impl ConcurrencyLimit {
         } else if self.slow_intervals + 1 < SLOW_INTERVALS_MIN {
             self.slow_intervals += 1;
         } else {
-            // Little's law: at this throughput, so many requests in flight meet the target.
-            let fitting = self.served as f64 * target.div_duration_f64(elapsed);
-            self.weight = Some((fitting as usize).max(LIMIT_MIN));
+            // Little's law: the concurrency that meets the latency target at this throughput.
+            let concurrency = self.served as f64 * target.div_duration_f64(elapsed);
+            self.weight = Some((concurrency as usize).max(LIMIT_MIN));
             self.expires_at = now.after(RECOVERY);
         }
-        (self.interval_began, self.served, self.slow) = (now, 0, 0);
+        self.interval_began = now;
+        self.served = 0;
+        self.slow = 0;
     }
 }
 
@@ -210,9 +217,9 @@ pub struct RequestCost {
 }
 
 impl RequestCost {
-    /// `None` if the request is exempt. Only reads and writes of the clients' data need admission,
-    /// so operators reach an overloaded node. Redis transactions with a reservation are exempt
-    /// too, because admitted requests wait for them.
+    /// Returns `None` if the request is exempt from admission control. Only reads and writes of
+    /// client data need admission, so operators can still reach an overloaded node. Redis
+    /// transactions with a reservation are also exempt, because admitted requests wait for them.
     #[must_use]
     pub fn of(flow: Flow, header: &Header, request: &Request) -> Option<RequestCost> {
         let keys = match request {
@@ -220,15 +227,19 @@ impl RequestCost {
             Request::Get(_) | Request::List(_) => &[],
             _ => return None,
         };
-        let is_own = request
+        let is_internal = request
             .buckets()
             .all(|name| name.starts_with(RESERVED_PREFIX));
-        let reserves = request.options().is_some_and(|of| of.reservation.is_some());
-        if is_own || (reserves && flow.prefers_backpressure) {
+        let reserves = request
+            .options()
+            .is_some_and(|options| options.reservation.is_some());
+        if is_internal || (reserves && flow.prefers_backpressure) {
             return None;
         }
-        let sizes = keys.iter().map(|one| {
-            size_of_val(one) + one.key.len() + one.context.as_ref().map_or(0, |all| all.len())
+        let sizes = keys.iter().map(|write| {
+            size_of_val(write)
+                + write.key.len()
+                + write.context.as_ref().map_or(0, |context| context.len())
         });
         Some(RequestCost {
             class: QueueKey {
@@ -256,7 +267,7 @@ impl RequestCost {
 }
 
 impl<T> AdmissionController<T> {
-    /// Sets the latency that requests may have without any queue, because of distance and syncs.
+    /// Sets the expected latency without any queueing, due to network distance and disk syncs.
     pub fn set_base_latency(&mut self, latency: Duration) {
         self.limit.base_latency = latency;
     }
@@ -269,10 +280,11 @@ impl<T> AdmissionController<T> {
 
     /// Lifts all limits, so that the queued requests are admitted. Call this before a node drains.
     pub fn lift_limit(&mut self) {
-        (self.limit.weight, self.latest_light) = (None, None);
+        self.limit.weight = None;
+        self.latest_light = None;
     }
 
-    /// When the next heavy request may begin, if one waits for that.
+    /// When the next paced heavy request may start, if one is waiting.
     #[must_use]
     pub fn wake_at(&self) -> Option<Time> {
         let next = self.queues.heads().take(CANDIDATES_MAX);
@@ -286,34 +298,36 @@ impl<T> AdmissionController<T> {
         !self.queues.is_empty()
     }
 
-    /// Whether a request was shed, or has waited long, just now.
+    /// Whether a request was shed or dequeued after a long wait within the last interval.
     #[must_use]
     pub fn is_overloaded(&self, now: Time) -> bool {
         self.late_at.is_some_and(|at| now.since(at) < INTERVAL)
     }
 
-    /// The flows whose queues shed and are full. A frontend may shed their new requests itself.
+    /// The flows whose queues are shedding and full. A frontend may shed their new requests itself.
     pub fn full_flows(&self, now: Time) -> impl Iterator<Item = Flow> {
-        let is_full = move |class: &QueueKey| {
-            self.queues.len_of(*class) >= FULL_QUEUE_REQUESTS
-                && now < self.usages[class].sheds_until
-                && !class.flow.prefers_backpressure
-                && !class.is_large_batch
-        };
-        let classes = self.queues.heads().map(|(class, _)| class);
-        classes.filter(is_full).map(|class| class.flow)
+        self.queues
+            .heads()
+            .map(|(class, _)| class)
+            .filter(move |class| {
+                self.queues.queue_len(*class) >= FULL_QUEUE_REQUESTS
+                    && now < self.usages[class].sheds_until
+                    && !class.flow.prefers_backpressure
+                    && !class.is_large_batch
+            })
+            .map(|class| class.flow)
     }
 
-    /// The flow that has taken the most time in the last seconds, and its share in percent.
+    /// The flow that has used the most time in the last few seconds, and its share in percent.
     #[must_use]
     pub fn busiest_flow(&self) -> Option<(Flow, u8)> {
         let mut times: BTreeMap<Flow, Duration> = BTreeMap::new();
         for (class, usage) in &self.usages {
             *times.entry(class.flow).or_default() += usage.time;
         }
-        let all: Duration = times.values().sum();
+        let total: Duration = times.values().sum();
         let (flow, time) = times.into_iter().max_by_key(|(_, time)| *time)?;
-        Some((flow, (100.0 * time.div_duration_f64(all)) as u8))
+        Some((flow, (100.0 * time.div_duration_f64(total)) as u8))
     }
 
     /// Queues a request.
@@ -335,25 +349,29 @@ impl<T> AdmissionController<T> {
         self.queues.push(demand.class, queued);
     }
 
-    /// Decides about the next request. `None` if all must wait. `may_begin` says whether the driver
-    /// has time for a new request now.
+    /// Admits or sheds the next request, or returns `None` if all must wait. `may_begin` says
+    /// whether the driver currently has time for a new request.
     pub fn poll(&mut self, now: Time, may_begin: bool) -> Option<AdmissionDecision<T>> {
         self.expire(now);
         self.queues.next_key()?;
         self.polled_at = now;
-        let mut heads = self.queues.heads().take(CANDIDATES_MAX);
-        let next = heads.find(|(class, head)| {
-            // A few requests are never shed, so they exceed the limit when their time is up.
-            self.fits(now, *class) || (!self.has_many() && head.is_overdue(now))
-        });
-        let next = next.map(|(class, _)| class);
-        drop(heads);
+        let next = self
+            .queues
+            .heads()
+            .take(CANDIDATES_MAX)
+            .find(|(class, head)| {
+                // With only a few requests, none is shed, so an overdue one may exceed the limit.
+                self.may_admit(now, *class)
+                    || (!self.has_enough_requests_to_shed() && head.is_overdue(now))
+            })
+            .map(|(class, _)| class);
         if next.is_none() {
             self.limit.expires_at = now.after(RECOVERY);
         }
         // A burst of large values is no reason to shed while the limit has room.
         let may_begin = may_begin || self.queued_bytes > QUEUED_BYTES_MAX;
-        let Some(class) = next.filter(|_| may_begin) else {
+        let admitted = if may_begin { next } else { None };
+        let Some(class) = admitted else {
             let class = self.class_to_shed(now)?;
             self.usages.get_mut(&class)?.sheds_until = now.after(RECOVERY);
             self.late_at = Some(now);
@@ -369,22 +387,34 @@ impl<T> AdmissionController<T> {
         }
         self.in_flight_weight += weight;
         self.last_permit += 1;
-        let permit = || Permit {
-            number: self.last_permit,
+        let number = self.last_permit;
+        self.in_flight.insert(
+            number,
+            (
+                now,
+                Permit {
+                    number,
+                    class,
+                    weight,
+                },
+            ),
+        );
+        let permit = Permit {
+            number,
             class,
             weight,
         };
-        let (kept, given) = (permit(), permit());
-        self.in_flight.insert(kept.number, (now, kept));
-        Some(AdmissionDecision::Admitted(queued.request, given))
+        Some(AdmissionDecision::Admitted(queued.request, permit))
     }
 
-    /// Whether a request of a class may begin. A class within its share of the limit does not wait
-    /// until the others are back within the limit.
-    fn fits(&self, now: Time, class: QueueKey) -> bool {
+    /// Whether the next request of a queue may start. A queue that is within its share of the limit
+    /// need not wait for the other queues to fall back below the limit.
+    fn may_admit(&self, now: Time, class: QueueKey) -> bool {
         let usage = &self.usages[&class];
-        let is_of_other = |(flow, at): (Flow, Time)| flow != class.flow && now.since(at) < RECOVERY;
-        let is_paced = self.is_overloaded(now) && self.latest_light.is_some_and(is_of_other);
+        let has_other_light_flow = self
+            .latest_light
+            .is_some_and(|(flow, arrived)| flow != class.flow && now.since(arrived) < RECOVERY);
+        let is_paced = self.is_overloaded(now) && has_other_light_flow;
         if is_paced && now < usage.paced_until {
             return false;
         }
@@ -394,28 +424,29 @@ impl<T> AdmissionController<T> {
         })
     }
 
-    /// Counts time that the thread has spent on an admitted request.
+    /// Charges the thread time spent on an admitted request to its queue.
     pub fn charge(&mut self, permit: &Permit, took: Duration) {
         self.queues.charge(permit.class, took);
         self.usages.entry(permit.class).or_default().time += took;
     }
 
-    /// Ends an admitted request whose client has left.
+    /// Releases the permit of a request whose client has disconnected.
     pub fn cancel(&mut self, permit: Permit) {
         self.release(permit.number);
     }
 
-    /// Ends an admitted request with its response.
+    /// Releases the permit of a completed request, and samples its latency.
     pub fn finish(&mut self, now: Time, permit: Permit, response: &Response) {
         let began = self.release(permit.number);
-        // The latency of a failure shows its timeout or its cause, and not the load.
+        // The latency of a failure reflects its timeout or its cause, not the load.
         if !matches!(response, Response::Rejected(_) | Response::QuorumTimeout(_)) {
             let latency = began.map_or(IN_FLIGHT_TIME_MAX, |began| now.since(began));
             self.limit.sample(now, latency, permit.weight);
         }
     }
 
-    /// Stops counting a permit. Returns when it was given, if it still counted.
+    /// Stops counting a permit against the limit. Returns its issue time, unless it had already
+    /// expired.
     fn release(&mut self, number: u64) -> Option<Time> {
         let (began, permit) = self.in_flight.remove(&number)?;
         self.in_flight_weight -= permit.weight;
@@ -425,7 +456,7 @@ impl<T> AdmissionController<T> {
         Some(began)
     }
 
-    /// Ends old permits and an unused limit, and lets the usages decay.
+    /// Expires old permits and an unused limit, and decays the usage statistics.
     fn expire(&mut self, now: Time) {
         while let Some((&number, (began, _))) = self.in_flight.first_key_value()
             && now.since(*began) > IN_FLIGHT_TIME_MAX
@@ -436,37 +467,47 @@ impl<T> AdmissionController<T> {
         if now >= self.next_decay_at {
             self.next_decay_at = now.after(USAGE_HALF_LIFE);
             self.usages.retain(|_, usage| {
-                (usage.requests, usage.time) = (usage.requests / 2, usage.time / 2);
+                usage.requests /= 2;
+                usage.time /= 2;
                 let is_active = usage.requests > 0 || usage.in_flight > 0 || usage.queued_bytes > 0;
                 is_active || now < usage.sheds_until
             });
         }
     }
 
-    fn has_many(&self) -> bool {
+    fn has_enough_requests_to_shed(&self) -> bool {
         self.queues.len() + self.in_flight.len() > LIMIT_MIN
     }
 
     fn class_to_shed(&mut self, now: Time) -> Option<QueueKey> {
         if self.queued_bytes > QUEUED_BYTES_MAX {
-            let usages = self.usages.iter();
-            let largest = usages.max_by_key(|(_, usage)| usage.queued_bytes);
+            let largest = self
+                .usages
+                .iter()
+                .max_by_key(|(_, usage)| usage.queued_bytes);
             return largest.map(|(class, _)| *class);
         }
-        if now < self.next_check_at || !self.has_many() {
+        if now < self.next_check_at || !self.has_enough_requests_to_shed() {
             return None;
         }
-        // Without a limit, admitted requests are fast. So they may spend their latency here.
+        // Without a limit, admitted requests are fast, so they can spend their latency budget in
+        // the queue.
         let target = match self.limit() {
             Some(_) => QUEUE_TARGET,
             None => QUEUE_TARGET + LATENCY_TARGET,
         };
-        let late = self.queues.heads().find(|(class, head)| {
-            let (usage, waited) = (&self.usages[class], now.since(head.arrived));
-            let sheds = now.since(usage.queued_since) > BURST_TIME_MAX || now < usage.sheds_until;
-            head.is_overdue(now) || (sheds && !class.flow.prefers_backpressure && waited > target)
-        });
-        let late = late.map(|(class, _)| class);
+        let late = self
+            .queues
+            .heads()
+            .find(|(class, head)| {
+                let usage = &self.usages[class];
+                let waited = now.since(head.arrived);
+                let sheds =
+                    now.since(usage.queued_since) > BURST_TIME_MAX || now < usage.sheds_until;
+                head.is_overdue(now)
+                    || (sheds && !class.flow.prefers_backpressure && waited > target)
+            })
+            .map(|(class, _)| class);
         if late.is_none() {
             self.next_check_at = now.after(QUEUE_TARGET / 4);
         }

@@ -16,53 +16,53 @@ use crate::host_stats::HostStats;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Caller(pub u64);
 
-/// Something that happened, and that the node has to handle.
+/// An event that the node must handle.
 #[derive(Debug)]
 pub enum Input {
     /// A request from a client.
     Request(Caller, Header, Request),
-    /// The clients of these requests are gone. The node ends their reads and writes without a
-    /// response, so that they take no resources any more. Copies of a write that were sent to
-    /// replicas still take effect.
+    /// The clients of these requests have disconnected. The node cancels their reads and writes
+    /// without a response, to free resources. Writes already sent to replicas still take effect.
     ClientsGone(BTreeSet<Caller>),
     /// A message from another node. The transport has verified the sender.
     Message(NodeId, Message),
-    /// The driver has dropped a merge of another node, because its deadline passed in a queue. So
-    /// this node's replica may be behind (rule R17).
+    /// The driver dropped another node's merge request because its deadline passed while it was
+    /// queued, so the local replica may be behind (rule R17).
     MergeDropped(MergeRequest),
     /// The disk has made progress: these are the latest commits that are written and synced.
     Durable(DurableWatermark),
     /// A write or sync failed. Nothing after it may be acknowledged.
     DiskFailed(String),
-    /// Storage has finished a ticket of [`Storage::prefetch`](quorate_storage::Storage::prefetch).
-    /// One such input is enough for several tickets.
+    /// A [`Storage::prefetch`](quorate_storage::Storage::prefetch) has completed. One input may
+    /// cover several tickets.
     Prefetched,
-    /// Another node is reachable.
+    /// A peer became reachable.
     Up(NodeId),
     /// A peer became unreachable. Outstanding requests to it are lost.
     Down(NodeId),
-    /// Gossip reports that another node knows a newer layout. This node should ask that node for
+    /// Gossip reports that another node knows a newer layout, which this node should request from
     /// it.
     NewerLayout(NodeId),
     /// Host statistics, such as free disk space and wall-clock time. The driver must send a report
     /// before the first request. Until then, the node cannot detect a full disk or an expired
     /// value, and rejects writes that store a timestamp.
     HostStats(Box<HostStats>),
-    /// The time that [`Node::wake_at`](crate::Node::wake_at) returned has come.
+    /// The time returned by [`Node::wake_at`](crate::Node::wake_at) has been reached.
     Wake,
-    /// Accept no more requests from clients, and tell the other nodes to forward none. The node
-    /// finishes the accepted ones, and still serves other nodes as a replica. The driver may end it
-    /// once [`Node::is_drained`](crate::Node::is_drained) is true.
+    /// Stop accepting client requests, and notify the other nodes to stop forwarding. The node
+    /// finishes the requests that it has accepted, and continues to serve as a replica. The driver
+    /// may shut it down once [`Node::is_drained`](crate::Node::is_drained) is true.
     Drain,
     /// An operator declares that this node founds a new cluster. The node ignores this unless
-    /// [`Node::awaited_command`](crate::Node::awaited_command) names it.
+    /// [`Node::awaited_command`](crate::Node::awaited_command) returns this command.
     FoundCluster,
-    /// An operator declares that no intact peer exists, so that this node's layout and bucket table
-    /// are the current ones. The node ignores this under the same condition.
+    /// An operator declares that no intact peer exists, which makes this node's layout and bucket
+    /// table authoritative. Like [`Input::FoundCluster`], it is ignored unless it is the awaited
+    /// command.
     ForceStart,
 }
 
-/// The command with which an operator can end the wait of a node that has no intact peer.
+/// An operator command that starts a node that is waiting for an intact peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StartCommand {
     /// See [`Input::FoundCluster`].
@@ -74,11 +74,11 @@ pub enum StartCommand {
 /// An action for the driver to execute.
 #[derive(Debug)]
 pub enum Output {
-    /// Send this message to that node, if it is reachable.
+    /// Send a message to a node, if it is reachable.
     Send(NodeId, Message),
     /// Respond to a client of this node.
     Response(Caller, Response),
-    /// Count this event.
+    /// Count an event in the metrics.
     Event(Event),
     /// The local replica has done its part of a request. The node reports this only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
@@ -86,18 +86,19 @@ pub enum Output {
     /// A slow request. The node reports slow requests only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
     SlowRequest(Box<SlowRequest>),
-    /// A put has replaced values that its client did not name. The node reports this only if
+    /// A put replaced values that were not in its client's context. The node reports this only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
     Overwrite(Overwrite),
-    /// In this bucket, this key has changed on this node. The change may not be on disk yet. The
-    /// node reports this only for the buckets of [`Node::listen_to`](crate::Node::listen_to).
+    /// A key has changed on this node, given as bucket and key. The change may not be on disk yet.
+    /// Reported only for the buckets passed to [`Node::listen_to`](crate::Node::listen_to).
     Changed(Arc<str>, String),
-    /// A request was rejected because this credential has reached its share of this resource.
+    /// A request was rejected because a credential exhausted its quota of a resource, given as
+    /// credential and resource name.
     LimitReached(String, &'static str),
 }
 
-/// A class of work that runs in steps between requests. The scheduler divides the thread among
-/// them.
+/// A class of work that runs in steps between requests. The scheduler divides the thread's time
+/// among the classes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WorkClass {
     /// Scans for ordinary listings. The scheduler does not slow them down.
@@ -113,11 +114,11 @@ pub enum WorkClass {
     AntiEntropy,
     /// Garbage collection of tombstones.
     TombstoneGc,
-    /// The search for expired values.
+    /// Scans for expired values.
     Expiry,
     /// The deletion of dropped buckets, and of partitions that have moved away.
     Deletion,
-    /// The scrub.
+    /// Verification of the Merkle trees against the stored records.
     Scrub,
 }
 
@@ -143,7 +144,7 @@ impl WorkClass {
         matches!(self, AntiEntropy | TombstoneGc | Expiry | Scrub)
     }
 
-    /// The class of the steps of an exchange.
+    /// Returns the class in which an exchange runs.
     pub(crate) fn of_exchange(is_routine: bool) -> WorkClass {
         if is_routine {
             WorkClass::AntiEntropy
@@ -160,16 +161,17 @@ pub enum Event {
     Forwarded,
     /// A forwarded request was retried at another node.
     ForwardRetried,
-    /// This node took ownership: it coordinates the exclusive writes of a vnode from now on.
+    /// This node became the write owner of a vnode, and now coordinates its exclusive writes.
     OwnershipAcquired,
     /// This node began a `Prepare` round, to become the proposer of a linearizable vnode.
     BallotPrepared,
     /// An acceptor rejected this node's ballot, because another proposer has a higher one.
     BallotRejected,
-    /// This node passes on the requests of a linearizable vnode for a while, because a cut link
-    /// may have caused a duel with another proposer.
+    /// This node temporarily stopped proposing for a linearizable vnode, because a broken link may
+    /// have caused dueling proposers.
     ProposerBackedOff,
-    /// This node asked the owner of a linearizable vnode to finish a log that no proposer works on.
+    /// This node asked the owner of a linearizable vnode to finish a log that no proposer is
+    /// working on.
     StalledLogResumed,
     /// Replicas returned different values for one read.
     DigestMismatch,
@@ -177,33 +179,34 @@ pub enum Event {
     ReadRepair,
     /// A stale replica was not sent the data that it lacked, because of the limits on read repair.
     RepairDropped,
-    /// A read asked all replicas because the first ones were slow.
+    /// A read was sent to all replicas because the first ones were slow.
     ReadEscalated,
-    /// A read asked all replicas because the first ones lacked data that the client's session had
-    /// seen.
+    /// A read was sent to all replicas because the first ones lacked data that the client's session
+    /// had seen.
     SessionReadEscalated,
-    /// A read or a forwarder asked one more node, because one that it had asked was overdue.
+    /// A read or a forwarded request was sent to an additional node, because a response was
+    /// overdue.
     HedgeSent,
     /// A hedge completed before the overdue node responded.
     HedgeWon,
-    /// The hedging budget was used up. So a read was not hedged, or a write was not sent directly
+    /// The hedging budget was exhausted, so a read was not hedged, or a write was not sent directly
     /// to the replicas behind a slow relay.
     HedgeRejected,
-    /// This node sent a read to a replica only to measure its latency, because no read had asked
-    /// that replica for a while.
+    /// This node sent a read to a replica only to measure its latency, because the replica had not
+    /// been queried for a while.
     Probed,
     /// A local or forwarded read was blocked by lost connections, and resumed after a reconnect.
     ReadResumedAfterReconnect,
-    /// During a listing, replicas disagreed on whether a key exists. So the key was read.
+    /// During a listing, replicas disagreed on whether a key exists, so the key was read.
     ListMismatch,
-    /// A replica rejected its part of a listing or became unreachable, and other replicas were
-    /// asked for its partitions.
+    /// A replica rejected its part of a listing or became unreachable, and its partitions were
+    /// requested from other replicas.
     ListReplicaLost,
-    /// A listing asked all replicas because the first ones were slow.
+    /// A listing was sent to all replicas because the first ones were slow.
     ListEscalated,
-    /// A put left siblings.
+    /// A put resulted in siblings.
     Siblings,
-    /// A request ended without its quorum after something was sent.
+    /// A request failed to reach its quorum after it had been sent to at least one replica.
     QuorumTimeout,
     /// A request was rejected because too few replicas were reachable.
     Unavailable,
@@ -227,9 +230,9 @@ pub enum Event {
     ExpiredDropped,
     /// The data of an expired Redis value was deleted while a replica was unreachable.
     ExpiredDataDeleted,
-    /// A write asked a fallback to store a hint for a primary that did not take the write.
+    /// A write sent a hint to a fallback, on behalf of a primary that did not accept the write.
     HintRequested,
-    /// A write asked for no hint, because this node's requests already wait for too many hints.
+    /// A write skipped a hint, because this node already has too many hint writes in flight.
     HintSkipped,
     /// This replica could not merge a trimmed delta, because it had missed earlier increments.
     DependenciesMissing,
@@ -237,17 +240,17 @@ pub enum Event {
     HintStored,
     /// A fallback rejected a hint, because its limit for the target node was reached.
     HintRejected,
-    /// The target of a hint has it on disk, and the hint was deleted.
+    /// A hint's target has persisted it, and the hint was deleted.
     HandedOff,
     /// A hint was delivered but had changed in the meantime, so it is sent again.
     HandoffRetried,
     /// The target rejected a hint. It is sent again later.
     HandoffRejected,
-    /// A hint was dropped, because the generation of its bucket is over.
+    /// A hint was dropped, because its bucket generation has ended.
     HintDropped,
     /// This node coordinated a request as a fallback, because no primary of the key was reachable.
     FallbackCoordinated,
-    /// A read asked a fallback for its hints.
+    /// A read queried a fallback for its hints.
     FallbackRead,
     /// An exchange with another replica was completed.
     ExchangeCompleted,
@@ -261,8 +264,8 @@ pub enum Event {
     LossDetected,
     /// A vnode that had lost state has recovered all of it from the other replicas.
     Recovered,
-    /// A missing-value check began: this node received a value that it once had and lacks now, and
-    /// asks the primaries whether the value was deleted.
+    /// A missing-value check began: this node received a value that it once stored but no longer
+    /// has, and is asking the primaries whether the value was deleted.
     MissingValueChecked,
     /// A missing-value check found that the value was deleted.
     MissingValueDeleted,
@@ -280,12 +283,13 @@ pub enum Event {
     ValuePruned,
     /// All replicas confirmed the tombstones of some keys.
     TombstonesConfirmed,
-    /// A round of tombstone garbage collection failed. A replica rejected, or was unreachable.
+    /// A round of tombstone garbage collection failed, because a replica rejected it or was
+    /// unreachable.
     TombstoneGcFailed,
     /// This node purged the tombstones of a key.
     TombstonesPurged,
-    /// A fallback had a value that a primary lacked. The read asked the primary whether it ever had
-    /// the value.
+    /// A fallback had a value that a primary lacked, so the read checked whether the primary had
+    /// ever stored it.
     StaleHintChecked,
     /// This node learned of a new layout.
     LayoutChangeStarted,
@@ -293,11 +297,11 @@ pub enum Event {
     LayoutSuperseded,
     /// This node learned that all nodes of the new layout are bootstrapped.
     LayoutComplete,
-    /// The previous layout is not live any more.
+    /// The previous layout was retired.
     LayoutRetired,
     /// Another node sent layouts that contradict those of this node.
     LayoutConflictDetected,
-    /// The cluster has a level that this node does not know. See
+    /// The cluster uses a feature level that this node does not support. See
     /// [`crate::Node::unsupported_feature_level`].
     UnsupportedFeatureLevel,
     /// Another node rejected a request, because the two nodes know different layouts.
@@ -306,7 +310,7 @@ pub enum Event {
     ReadRerouted,
     /// This node has deleted all data of a vnode that it no longer holds.
     VnodeDropped,
-    /// A hint was sent to another node than its target, because the target is no longer a replica
+    /// A hint was sent to a node other than its target, because the target is no longer a replica
     /// of the key.
     HintRerouted,
     /// This node relayed a write from a coordinator in another region to another replica in its own
@@ -315,22 +319,22 @@ pub enum Event {
     /// This node sent a write directly to a replica in another region, because the relay did not
     /// reach that replica, was lost, or is overdue.
     RelayFailed,
-    /// A value was rejected because this node's disk is nearly full. It came from a client's put or
-    /// from another coordinator.
+    /// A value from a client's put or from another coordinator was rejected because this node's
+    /// disk is nearly full.
     DiskFull,
-    /// A write was rejected because too many bytes wait for this node's disk. It came from a client
-    /// or from another coordinator.
+    /// A write from a client or from another coordinator was rejected because this node's disk
+    /// backlog is too large.
     DiskBacklogExceeded,
-    /// A request was rejected because too many wait for reads of this node's disk, or because it
-    /// has waited too long itself.
+    /// A request was rejected because too many requests are waiting for disk reads, or because it
+    /// waited too long itself.
     ParkedRejected,
 }
 
 /// The request events to report. None by default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RequestLogConfig {
-    /// Whether to report what the local replica does for requests that belong to a trace. The
-    /// driver sees what other replicas do, because it carries the messages.
+    /// Whether to report the local replica's part in traced requests. The driver already sees what
+    /// other replicas do, because it carries their messages.
     pub own_replica: bool,
     /// Report requests that took at least this long.
     pub slower_than: Option<Duration>,
@@ -342,9 +346,9 @@ pub struct RequestLogConfig {
 /// values that disappear.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Overwrite {
-    /// The new values, as records contain them.
+    /// The new values, in their stored form.
     pub by: Vec<Sibling>,
-    /// The values that they have replaced although the client did not name them.
+    /// The values that were replaced although they were not in the client's context.
     pub replaced: Vec<Dot>,
 }
 
@@ -353,16 +357,16 @@ pub struct Overwrite {
 pub struct LocalReplicaEvent {
     /// The trace of the request, from its header.
     pub trace: Trace,
-    /// The reply of the replica, in a few words.
+    /// A short description of the replica's reply.
     pub what: &'static str,
-    /// How long after the request was accepted.
+    /// The time elapsed since the request was accepted.
     pub after: Duration,
 }
 
-/// A slow request.
+/// A request that took at least [`RequestLogConfig::slower_than`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SlowRequest {
-    /// The trace it belongs to, if any.
+    /// The trace to which the request belongs, if any.
     pub trace_id: Option<u128>,
     /// `get`, `put`, `delete`, `restore`, `expire`, `change`, `batch` or `bucket`.
     pub operation: &'static str,
@@ -379,13 +383,14 @@ pub struct SlowRequest {
     pub took: Duration,
     /// Whether another node coordinated it.
     pub forwarded: bool,
-    /// The nodes that responded, in this order, each with the time since the request was accepted.
+    /// The nodes that responded, in response order, each with the time since the request was
+    /// accepted.
     pub replicas: Vec<(NodeId, Duration)>,
-    /// The nodes that were asked, and had not responded when the request ended.
+    /// The nodes that were contacted but had not responded when the request ended.
     pub silent: Vec<NodeId>,
 }
 
-/// The counters of the cache of large collections, since the node started.
+/// Statistics of the cache for large collections, since the node started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecordCacheStats {
     /// The estimated memory of all entries, in bytes.
@@ -396,6 +401,6 @@ pub struct RecordCacheStats {
     pub misses: u64,
     /// Writes and reads of a large record that used its index.
     pub indexed_operations: u64,
-    /// Writes of a large record, and commands that read a cached one, that visited all its items.
+    /// Writes to a large record, and reads of a cached one, that had to visit all its items.
     pub unindexed_operations: u64,
 }

@@ -1,4 +1,4 @@
-//! The settings that a node gets when it starts.
+//! A node's startup configuration.
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use crate::feature_levels::FeatureLevels;
 pub struct Config {
     /// The id of this node in the layout.
     pub me: NodeId,
-    /// The levels that this node knows.
+    /// The feature levels that this node supports.
     pub feature_levels: FeatureLevels,
-    /// The key that authenticates contexts.
+    /// The key that authenticates causal contexts.
     pub secret: ContextKey,
-    /// The properties of buckets that were never created.
+    /// The properties of buckets that were not created explicitly.
     pub defaults: BucketDefaults,
     /// The limits for requests and for background work.
     pub limits: Limits,
@@ -32,21 +32,22 @@ pub struct Config {
     /// Whether the data directory was created together with the cluster, by `quorate init`. The
     /// driver must never set this for a directory that replaces another one.
     pub is_founder: bool,
-    /// Why acknowledged writes may be missing from the data directory, if the driver knows a cause.
+    /// Why acknowledged writes may be missing from the data directory, if the driver knows of a
+    /// cause.
     pub loss: Option<DataLossCause>,
 }
 
 /// Why acknowledged writes may be missing from a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DataLossCause {
-    /// The machine went down, or may have, while writes were only in its memory. Layouts and
-    /// Paxos votes are always synced, so they have survived.
+    /// The machine crashed, or may have crashed, with unsynced writes. Layouts and Paxos votes are
+    /// always synced, so they have survived.
     Unsynced,
     /// An operator has restored the directory from a copy. Everything in it may be outdated.
     Restored,
 }
 
-/// The properties of buckets that were never created.
+/// The properties of buckets that were not created explicitly.
 #[derive(Clone, Debug)]
 pub struct BucketDefaults {
     /// The initial replication factor per region.
@@ -93,54 +94,53 @@ pub struct Limits {
     /// The maximum number of siblings after a put. Merges never drop siblings, so a key may have
     /// more.
     pub max_siblings: usize,
-    /// The maximum size of all siblings together after a put that adds one, in bytes. Nodes send
-    /// each record in one message, so its size must have a limit. Merges never drop siblings, so a
-    /// record may still become larger.
+    /// The maximum total size of all siblings after a put that adds one, in bytes. Records need a
+    /// size limit because each is sent in a single message. Merges never drop siblings, so a record
+    /// may still grow beyond it.
     pub siblings_bytes_max: usize,
     /// The maximum size of a record after a write with `allow_oversized`, in bytes.
     pub record_bytes_max: usize,
-    /// The maximum number of requests that this node coordinates or forwards at one time. It
-    /// rejects more, so that the accepted ones still finish in time.
+    /// The maximum number of requests that this node coordinates or forwards concurrently. Further
+    /// requests are rejected, so that the accepted ones still finish in time.
     pub requests_max: usize,
-    /// The maximum size of the values of all requests together, in bytes: the values that puts
-    /// store, and the values of reads that clients have not received yet. With values of
-    /// several megabytes, memory would run out long before `requests_max` is reached.
+    /// The maximum total size of the values held by requests, in bytes: values being written, and
+    /// read results that clients have not received yet. With values of several megabytes, memory
+    /// would run out long before `requests_max` is reached.
     pub requests_bytes_max: usize,
     /// After a prefetch, a get that [uses response
     /// memory](quorate_protocol::Header::uses_response_memory) is rejected if the values of all
     /// reads have this many bytes.
     pub response_bytes_max: usize,
-    /// The maximum size of the writes that wait for this node's disk, in bytes. Beyond it, this
-    /// node rejects writes as overloaded. One record, however large, may exceed the limit.
+    /// The maximum size of the writes queued for this node's disk, in bytes. Beyond it, writes are
+    /// rejected as overloaded. A single record of any size may exceed the limit.
     pub disk_backlog_bytes_max: usize,
-    /// The maximum number of requests that wait until their rows are read from the disk. Together,
-    /// they may have as many bytes as the writes that wait. Beyond that, this node rejects requests
-    /// that would have to wait.
+    /// The maximum number of requests waiting for their rows to be read from disk. Their total size
+    /// is limited to `disk_backlog_bytes_max`. Beyond either limit, requests that would have to
+    /// wait are rejected.
     pub parked_max: usize,
-    /// The timeout of requests that do not give one.
+    /// The timeout for requests that do not specify one.
     pub timeout: Duration,
-    /// The longest timeout that a request may ask for.
+    /// The longest timeout that a request may specify.
     pub timeout_max: Duration,
-    /// How long a read waits for the replicas that it asked before it asks the others too. It waits
-    /// longer only if these replicas are known to take longer. The default is much longer than a
-    /// healthy response takes on a LAN. It is much shorter than the second after which the
-    /// transport closes the connection to a silent node.
+    /// How long a read waits for the first replicas before it also queries the others. It waits
+    /// longer only if those replicas are known to be slower. The default is far above a healthy
+    /// response time on a LAN, and far below the one second after which the transport closes the
+    /// connection to an unresponsive node.
     pub read_escalation_timeout: Duration,
-    /// The minimum time that a replica gets before a read asks another one too. The actual time is
-    /// the tail latency of that replica, but at least this and at most `hedge_delay_max`. Timers
-    /// have a resolution of a millisecond, and healthy nodes are sometimes a few milliseconds late.
-    /// With a lower minimum, hedges would be wasted.
+    /// The minimum delay before a read is hedged to another replica. The actual delay is the first
+    /// replica's tail latency, clamped between this and `hedge_delay_max`. Timers have millisecond
+    /// resolution and healthy nodes are sometimes a few milliseconds late, so a lower minimum would
+    /// waste hedges.
     pub hedge_delay_min: Duration,
-    /// The maximum time that a replica gets before a read asks another one too. The transport
-    /// closes the connection to a silent node after a second, and the read then asks another node
-    /// anyway. So a much later hedge would gain little.
+    /// The maximum delay before a read is hedged to another replica. A much later hedge would gain
+    /// little, because the transport closes the connection to an unresponsive node after a second,
+    /// and the read then moves to another node anyway.
     pub hedge_delay_max: Duration,
     /// The maximum number of hedges for every hundred reads, so that an overloaded cluster does not
     /// get even more requests. 0 disables hedging.
     pub hedge_percent: u32,
-    /// How many hedges may be sent at once after a time without hedges. When a node stops, all
-    /// reads that wait for it need a hedge. At a few thousand reads per second, that is about this
-    /// many.
+    /// The burst size of the hedging budget. When a node stops, every read that is waiting for it
+    /// needs a hedge, which is about this many at a few thousand reads per second.
     pub hedge_burst: u32,
     /// The maximum number of read repairs in flight to one replica. More are dropped, and later
     /// reads find the stale data again.
@@ -152,15 +152,15 @@ pub struct Limits {
     /// longer than a read.
     pub list_escalation_timeout: Duration,
     /// How long a read that has lost its replicas waits for one of them to reconnect. A node that
-    /// was suspended for a while loses all its connections when it wakes. It reconnects within
-    /// about 50 ms, or 300 ms if a packet is lost. If this were longer than a second, requests for
-    /// nodes that do not come back would pile up.
+    /// was suspended loses all its connections when it resumes, and reconnects within about 50 ms,
+    /// or 300 ms if a packet is lost. With more than a second, requests for nodes that do not
+    /// return would pile up.
     pub reconnect_grace: Duration,
-    /// How much a job, such as a scan, does before requests have their turn. One unit is the
-    /// reading of one small record. 512 units take about half a millisecond.
+    /// How much work a job, such as a scan, does before it yields to requests. One unit corresponds
+    /// to reading one small record, and 512 units take about half a millisecond.
     pub slice_units: usize,
-    /// Fewer rows than this are deleted one by one, and not by a range delete. With a much lower
-    /// number, range tombstones would slow down reads.
+    /// The minimum number of rows for a range delete; fewer rows are deleted individually. With a
+    /// much lower threshold, range tombstones would slow down reads.
     pub range_delete_rows_min: usize,
     /// The shortest pause after a step of background work. Production nodes do not
     /// pause. The simulator does, to test what happens between two slices.
@@ -174,7 +174,7 @@ pub struct Limits {
     /// large value, the limit rises to a sixteenth of the value, and at most to 1 KiB. Carried
     /// tombstones need no garbage collection.
     pub carried_tombstone_bytes_max: usize,
-    /// The Merkle leaf of a value of at least this many bytes has the header of its record. The
+    /// For values of at least this many bytes, the Merkle leaf also stores the record's header. The
     /// record of a smaller value is hardly larger than its header.
     pub header_value_bytes_min: usize,
     /// A record with at least this many items is stored as a snapshot and a delta, and may be
@@ -188,30 +188,30 @@ pub struct Limits {
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
-    /// The maximum difference between this node's wall clock and the median of those that are up.
-    /// If the difference is larger, this node rejects writes that store a time of day.
+    /// The maximum difference between this node's wall clock and the median clock of the reachable
+    /// nodes. Beyond it, this node rejects writes that store a timestamp.
     pub clock_off_max: Duration,
-    /// The maximum size of the hints that this node keeps for one other node, in bytes of keys and
-    /// records. All hints together may take four times as much. It rejects further hints, so their
-    /// writes get fewer acknowledgements.
+    /// The maximum size of the hints that this node stores per target node, in bytes of keys and
+    /// records. The total for all targets is limited to four times as much. Further hints are
+    /// rejected, so their writes get fewer acknowledgements.
     pub hint_bytes_max: u64,
-    /// The maximum number of hints that this node has requested and that are not acknowledged yet.
-    /// Beyond it, writes request no hints, so that a slow cluster does not get even more to do.
+    /// The maximum number of unacknowledged hint writes from this node. Beyond it, writes skip
+    /// their hints, so that a slow cluster does not get even more load.
     pub hint_writes_max: usize,
-    /// How much of the disk background work may use, in bytes per second. Hinted handoff, read
-    /// repair, tombstone garbage collection and the scrub may each use this much.
+    /// The disk bandwidth for background work, in bytes per second. Hinted handoff, read repair,
+    /// tombstone garbage collection and the scrub may each use this much.
     pub background_bytes_per_second: u64,
     /// The anti-entropy interval. In this time, this node compares each of its vnodes once with
     /// every other replica in its region, and with one replica in each other region.
     pub anti_entropy_interval: Duration,
-    /// The maximum rate of the exchanges that this node begins, in bytes per second. Sent and
-    /// received bytes count.
+    /// The maximum bandwidth of the exchanges that this node initiates, in bytes per second,
+    /// counting both sent and received bytes.
     pub anti_entropy_bytes_per_second: u64,
     /// The maximum rate of these exchanges while a layout change is in progress. Servers use one
     /// setting for both rates. The simulator lowers only this one, to make layout changes slow.
     pub bootstrap_bytes_per_second: u64,
-    /// The maximum rate of streams from this node's own region, in bytes per second. Streams from
-    /// other regions have the rate of exchanges.
+    /// The maximum bandwidth of streams from the local region, in bytes per second. Streams from
+    /// other regions use the limit for exchanges.
     pub stream_bytes_per_second: u64,
     /// The scrub interval. In this time, this node compares each of its Merkle trees with the
     /// records. It takes longer if `background_bytes_per_second` is too low for that.
@@ -219,7 +219,7 @@ pub struct Limits {
     /// The time between two passes of tombstone garbage collection. Confirmed tombstones are kept
     /// at least as long. If it is shorter than `timeout_max`, reads may return deleted values.
     pub tombstone_gc_interval: Duration,
-    /// How long an overloaded node defers the background work that can wait.
+    /// The maximum time for which an overloaded node defers non-urgent background work.
     pub deferral_max: Duration,
 }
 

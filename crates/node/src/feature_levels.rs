@@ -4,25 +4,25 @@
 //! drops a level, because nodes do not rewrite old rows.
 //!
 //! To add something that earlier releases cannot read, add a level to [`FEATURE_LEVELS`], and
-//! reject the new thing while the cluster has an earlier level. Until the first release, raise
+//! reject the new feature while the cluster is at an earlier level. Until the first release, raise
 //! [`quorate_protocol::FORMAT`] instead.
 
 use quorate_protocol::BucketKind;
 use quorate_storage::FeatureLevel;
 
-/// The levels that a version of Quorate knows, from 1 on.
+/// The feature levels that a version of Quorate supports, starting at 1.
 pub type FeatureLevels = &'static [FeatureLevelSpec];
 
-/// A level, and what can be used from then on.
+/// A feature level and the features that it enables.
 #[derive(Clone, Copy, Debug)]
 pub struct FeatureLevelSpec {
-    /// The level.
+    /// The level's number and the release that introduced it.
     pub level: FeatureLevel,
-    /// The new kinds of buckets. A kind that no level lists belongs to the first one.
+    /// The bucket kinds that this level adds. A kind that no level lists belongs to the first one.
     pub kinds: &'static [BucketKind],
 }
 
-/// The levels that this version knows.
+/// The feature levels that this version supports.
 pub const FEATURE_LEVELS: FeatureLevels = &[FIRST];
 
 const FIRST: FeatureLevelSpec = FeatureLevelSpec {
@@ -30,8 +30,8 @@ const FIRST: FeatureLevelSpec = FeatureLevelSpec {
     kinds: &[],
 };
 
-/// The levels of a next version that exists only in tests of rolling upgrades. The next version
-/// creates buckets of kind `redis` only at its new level, so that the level has an effect.
+/// The levels of a fictitious next version, for rolling upgrade tests. That version creates `redis`
+/// buckets only at its new level, so that the level has an observable effect.
 pub const TEST_FEATURE_LEVELS: FeatureLevels = &[
     FIRST,
     FeatureLevelSpec {
@@ -48,23 +48,23 @@ const _: () = assert!(
     "the test feature level must follow the latest released one"
 );
 
-/// The number of the newest of these levels.
+/// Returns the highest level number in `levels`.
 #[must_use]
 pub fn newest(levels: FeatureLevels) -> u32 {
-    levels.last().map_or(0, |content| content.level.number)
+    levels.last().map_or(0, |spec| spec.level.number)
 }
 
-/// The level with this number.
+/// Looks up a level by its number.
 ///
 /// # Errors
-/// [`unknown`], if this version does not know it.
+/// Returns the message from [`unknown`] if this version does not support the level.
 pub(crate) fn find(levels: FeatureLevels, number: u32) -> Result<FeatureLevel, String> {
-    let mut all = levels.iter().map(|content| content.level);
+    let mut all = levels.iter().map(|spec| spec.level);
     let level = all.find(|level| level.number == number);
     level.ok_or_else(|| unknown(levels, number))
 }
 
-/// Why a node cannot take part in a cluster of this level, and what to do.
+/// Returns the error message for a cluster whose feature level this version does not support.
 #[must_use]
 pub fn unknown(levels: FeatureLevels, number: u32) -> String {
     format!(
@@ -74,12 +74,10 @@ pub fn unknown(levels: FeatureLevels, number: u32) -> String {
     )
 }
 
-/// The level that the cluster needs for buckets of this kind.
-pub(crate) fn level_of(levels: FeatureLevels, kind: BucketKind) -> FeatureLevel {
-    let mut adding = levels
+/// Returns the feature level that buckets of this kind require.
+pub(crate) fn required_level(levels: FeatureLevels, kind: BucketKind) -> FeatureLevel {
+    levels
         .iter()
-        .filter(|content| content.kinds.contains(&kind));
-    adding
-        .next()
-        .map_or(FeatureLevel::FIRST, |content| content.level)
+        .find(|spec| spec.kinds.contains(&kind))
+        .map_or(FeatureLevel::FIRST, |spec| spec.level)
 }

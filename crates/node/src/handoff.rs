@@ -1,13 +1,13 @@
 //! Hinted handoff (Dynamo, section 4.6): replays hints to their target nodes.
 //!
-//! While a target is reachable, its hints are sent to it as ordinary merges that must be synced.
-//! They are sent a few at a time, and within a budget of bytes per second. Handoff runs only on
-//! timers, so that requests go first.
+//! While a target is reachable, its hints are sent to it as ordinary merges that must be synced, a
+//! few at a time and within a bandwidth budget. Handoff runs only on timers, so that requests take
+//! priority.
 //!
 //! A hint is deleted only when its target reports that the write is on disk, and only if the hint
-//! has not changed since it was read. Otherwise the hint is sent again. The progress of handoff is
-//! not stored. Every hint that is still stored is still to be handed over, so a restart of either
-//! side begins again with these hints.
+//! has not changed since it was read. Otherwise it is sent again. Handoff progress is not
+//! persisted: every stored hint still needs delivery, so handoff simply starts over after either
+//! side restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,24 +25,25 @@ use crate::replica::rows::hints::{Hint, HintKey, hint_prefetch_targets};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The most hints in one slice, and the most bytes. A slice keeps the thread busy for a few
-/// milliseconds at most, if it contains a large record.
+/// The maximum number of hints and bytes per slice. Even with a large record, a slice takes at most
+/// a few milliseconds.
 const SLICE_COUNT: usize = 32;
 const SLICE_BYTES: usize = 128 * 1024;
-/// The most hints that may wait for the disk of one target, and the most bytes. This is enough to
-/// fill a batch of the target's committer, and too little to delay the target's requests. Each
-/// target has its own limit, so that a slow one does not hold up the others.
+/// The maximum number of unacknowledged hints and bytes per target. This is enough to fill one of
+/// the target's group commits, but too little to delay its requests. The limit is per target, so
+/// that a slow target does not hold up the others.
 const IN_FLIGHT_COUNT: usize = 128;
 const IN_FLIGHT_BYTES: usize = 1024 * 1024;
-/// After this time, a response counts as lost and the hint is sent again. The limit is higher for a
-/// node that has needed longer before.
+/// A hint is resent if it is not acknowledged within this time. The timeout is extended for a node
+/// that has been slower before.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before all remaining hints of a target are tried once more.
+/// The pause between two passes over a target's remaining hints.
 const PASS_EVERY: Duration = Duration::from_millis(200);
 /// The pause after a target rejected a hint. It doubles with each rejection, up to the maximum.
 const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 
-/// Failures that a restart or a layout change also causes become warnings after this time.
+/// Failures that a restart or layout change can also cause are logged as warnings once they last
+/// this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// A hint that was sent and is not acknowledged yet.
@@ -63,8 +64,8 @@ struct HandoffProgress {
     not_before: Time,
     /// The number of pauses after rejections since the target's last success.
     retries: u32,
-    /// Whether the target stays in `moved` after this pass: a hint since the first row was
-    /// misplaced, or the layouts have changed since that row.
+    /// Whether the target must remain in `moved` after this pass, because the pass found a
+    /// misplaced hint or the layouts changed during it.
     stays_moved: bool,
 }
 
@@ -76,7 +77,7 @@ struct FailureStreak {
     last_at: Time,
 }
 
-/// The handoffs under way.
+/// The state of hinted handoff to all targets.
 #[derive(Debug, Default)]
 pub(crate) struct Handoff {
     sent: SmallMap<RequestId, InFlightHint>,
@@ -85,10 +86,10 @@ pub(crate) struct Handoff {
     /// The number and the size in bytes of the hints in `sent`, for each target.
     in_flight: SmallMap<NodeId, (usize, usize)>,
     targets: SmallMap<NodeId, HandoffProgress>,
-    /// Targets whose hints may have to go to other nodes, because the layouts have changed. Their
-    /// hints are tried even if the target is unreachable. A target is removed after a complete pass
-    /// that has found no *misplaced* hint. Such a hint has to go to another node than its target,
-    /// or belongs to a keyspace that this node must not store any more.
+    /// Targets whose hints may have to be rerouted after a layout change. Their hints are processed
+    /// even if the target is unreachable. A target is removed after a full pass finds no
+    /// *misplaced* hint: one that must go to a node other than its target, or that belongs to a
+    /// keyspace that this node must no longer store.
     moved: BTreeSet<NodeId>,
     /// The target of the last slice.
     last: Option<NodeId>,
@@ -98,20 +99,23 @@ pub(crate) struct Handoff {
 }
 
 /// Whether this node's region has left the keyspace of a hint (rule A11).
-fn must_leave(cx: &NodeContext, key: &HintKey) -> bool {
+fn must_leave_region(cx: &NodeContext, key: &HintKey) -> bool {
     let placement = cx.buckets.placement(key.vnode.keyspace);
     placement.is_some_and(|placement| !placement.may_store())
 }
 
 impl Worker for Handoff {
-    /// When the next hint can be sent, or the next response counts as lost.
+    /// When the next hint can be sent, or the next in-flight hint times out.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
         if cx.replica.disk_failure().is_some() || self.prefetch.is_waiting() {
             return expiry;
         }
-        let targets = cx.replica.held().keys();
-        let targets = targets.filter(|o| self.may_hand_off_for(cx, **o));
+        let targets = cx
+            .replica
+            .hint_usage()
+            .keys()
+            .filter(|target| self.may_hand_off_for(cx, **target));
         let next = targets.map(|target| {
             let progress = self.targets.get(target);
             progress
@@ -121,12 +125,16 @@ impl Worker for Handoff {
         next.chain(expiry).min()
     }
 
-    /// Sends some hints.
+    /// Expires timed-out hints, and sends one slice of hints to the next target.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        let late = self.sent.iter().filter(|(_, s)| s.until <= now);
-        let late: Vec<RequestId> = late.map(|(id, _)| *id).collect();
-        for id in late {
+        let timed_out: Vec<RequestId> = self
+            .sent
+            .iter()
+            .filter(|(_, s)| s.until <= now)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in timed_out {
             if let Some(sent) = self.take(id) {
                 self.log_failed_hint(cx, &sent, Cause::expected("request timed out"));
             }
@@ -143,15 +151,15 @@ impl Worker for Handoff {
             .targets
             .get(&target)
             .and_then(|progress| progress.from.as_deref());
-        let wanted = || {
+        let may_run = self.prefetch.may_run(&cx.replica, target, || {
             vec![hint_prefetch_targets(
                 target,
                 from,
                 SLICE_COUNT,
                 SLICE_BYTES,
             )]
-        };
-        if !self.prefetch.may_run(&cx.replica, target, wanted) {
+        });
+        if !may_run {
             return;
         }
         self.last = Some(target);
@@ -160,7 +168,11 @@ impl Worker for Handoff {
                 cx,
                 "handoff started",
                 peer = cx.name_of(target),
-                hints = cx.replica.held().get(&target).map(|usage| usage.count)
+                hints = cx
+                    .replica
+                    .hint_usage()
+                    .get(&target)
+                    .map(|usage| usage.count)
             );
         }
         let mut progress = self.targets.remove(&target).unwrap_or_default();
@@ -184,7 +196,7 @@ impl Worker for Handoff {
                     progress.not_before = progress.not_before.max(now.after(PASS_EVERY));
                 }
                 for hint in page.hints {
-                    // Do not count hints under way: they are not sent again.
+                    // Hints that are in flight are not sent again, so do not count them.
                     if !self.rows.contains_key(&hint.row) {
                         bytes += hint.record.len();
                     }
@@ -220,20 +232,22 @@ impl Handoff {
         Some(sent)
     }
 
-    /// Whether a target gets no more hints until it has acknowledged some.
+    /// Whether a target has reached its limit of unacknowledged hints.
     fn is_busy(&self, target: NodeId) -> bool {
         let in_flight = self.in_flight.get(&target);
         in_flight
             .is_some_and(|(count, bytes)| *count >= IN_FLIGHT_COUNT || *bytes >= IN_FLIGHT_BYTES)
     }
 
-    /// Starts again with the first hint for a target. Call this when the target becomes
-    /// unreachable, and when it is reachable again. The hints that were on their way to it may be
-    /// lost.
+    /// Restarts a target's handoff from its first hint, because the hints in flight may be lost.
+    /// Call this when the target becomes unreachable, and when it becomes reachable again.
     pub(crate) fn forget(&mut self, cx: &mut NodeContext, target: NodeId) {
-        let lost = self.sent.iter();
-        let lost = lost.filter(|(_, sent)| sent.target == target || sent.to == target);
-        let lost: Vec<RequestId> = lost.map(|(id, _)| *id).collect();
+        let lost: Vec<RequestId> = self
+            .sent
+            .iter()
+            .filter(|(_, sent)| sent.target == target || sent.to == target)
+            .map(|(id, _)| *id)
+            .collect();
         for id in lost {
             if let Some(sent) = self.take(id) {
                 self.log_failed_hint(cx, &sent, Cause::expected("connection lost"));
@@ -242,23 +256,21 @@ impl Handoff {
         self.targets.remove(&target);
         self.prefetch = Prefetch::default();
     }
-}
 
-impl Handoff {
-    /// The target whose turn it is.
+    /// Returns the next target that is ready for hints, in round-robin order.
     fn next_target(&self, cx: &NodeContext) -> Option<NodeId> {
-        let now = cx.now;
-        let ready = |target: &NodeId| {
+        let mut ready = cx.replica.hint_usage().keys().copied().filter(|target| {
             let progress = self.targets.get(target);
-            self.may_hand_off_for(cx, *target) && progress.is_none_or(|p| p.not_before <= now)
-        };
-        let ready = || cx.replica.held().keys().copied().filter(ready);
-        let after = ready().find(|target| self.last.is_none_or(|last| *target > last));
-        after.or_else(|| ready().next())
+            self.may_hand_off_for(cx, *target) && progress.is_none_or(|p| p.not_before <= cx.now)
+        });
+        let after_last = ready
+            .clone()
+            .find(|target| self.last.is_none_or(|last| *target > last));
+        after_last.or_else(|| ready.next())
     }
 
-    /// Whether to try to hand over a target's hints now. The target must be reachable, or its hints
-    /// may have to go to other nodes.
+    /// Whether to process a target's hints now. Either the target must be reachable, or its hints
+    /// may need rerouting.
     fn may_hand_off_for(&self, cx: &NodeContext, target: NodeId) -> bool {
         !self.is_busy(target)
             && (cx.is_up(target)
@@ -266,59 +278,69 @@ impl Handoff {
                 || (target != cx.config.me && !cx.peers.contains_key(&target)))
     }
 
-    /// Looks for new receivers of all hints, because the layouts have changed.
+    /// Marks all hints for rerouting after a layout change.
     pub(crate) fn reroute_hints(&mut self, cx: &mut NodeContext) {
-        self.moved = cx.replica.held().keys().copied().collect();
+        self.moved = cx.replica.hint_usage().keys().copied().collect();
         for (_, progress) in &mut self.targets {
             progress.stays_moved |= progress.from.is_some();
         }
     }
 
-    /// Whether misplaced hints may be left. A hint counts until it is deleted.
+    /// Whether misplaced hints may remain. A hint counts until it is deleted.
     pub(crate) fn may_have_misplaced_hints(&self, cx: &NodeContext) -> bool {
-        let held = cx.replica.held();
+        let held = cx.replica.hint_usage();
         self.moved.iter().any(|target| held.contains_key(target))
     }
 
-    /// The node that gets a hint. `None` while no such node is reachable.
+    /// Returns the node to which a hint should be sent, or `None` while no suitable node is
+    /// reachable.
     ///
-    /// This is the target, if the target holds the key in the latest layout. Otherwise it is
-    /// another replica of the latest layout, if possible one that already responds to reads,
-    /// because all others copy from it. A target that leaves does not get the hint, because the
-    /// nodes that replace it may have copied its data before the hint arrives. A hint that must
-    /// leave this node's region does not wait for an unreachable target.
+    /// This is the target, if it holds the key in the latest layout. Otherwise it is another
+    /// replica of the latest layout, preferably one that already serves reads, because all others
+    /// copy from it. A departing target does not get the hint, because the nodes that replace it
+    /// may have copied its data before the hint arrives. A hint that must leave this node's region
+    /// does not wait for an unreachable target.
     fn hint_receiver(&self, cx: &NodeContext, key: &HintKey) -> Option<NodeId> {
-        if self.is_to_hold(cx, key) && (cx.is_up(key.target) || !must_leave(cx, key)) {
+        if self.is_target_in_latest_layout(cx, key)
+            && (cx.is_up(key.target) || !must_leave_region(cx, key))
+        {
             return Some(key.target).filter(|n| cx.is_up(*n));
         }
         let placement = cx.buckets.placement(key.vnode.keyspace)?;
         let partition = key.vnode.partition;
         let newest = placement.newest(partition);
-        let is_to_hold = |node: NodeId| newest.iter().any(|replica| replica.node == node);
-        let replicas = placement.readers(partition).iter().chain(newest);
-        let mut replicas = replicas.map(|s| s.node).filter(|n| is_to_hold(*n));
-        replicas.find(|n| cx.is_up(*n))
+        placement
+            .readers(partition)
+            .iter()
+            .chain(newest)
+            .map(|replica| replica.node)
+            .filter(|node| newest.iter().any(|replica| replica.node == *node))
+            .find(|node| cx.is_up(*node))
     }
 
     /// Whether a hint's target holds the key in the latest layout.
-    fn is_to_hold(&self, cx: &NodeContext, key: &HintKey) -> bool {
+    fn is_target_in_latest_layout(&self, cx: &NodeContext, key: &HintKey) -> bool {
         let placement = cx.buckets.placement(key.vnode.keyspace);
         let newest = placement.map(|p| p.newest(key.vnode.partition));
-        newest.is_some_and(|replicas| replicas.iter().any(|s| s.node == key.target))
+        newest.is_some_and(|replicas| replicas.iter().any(|replica| replica.node == key.target))
     }
 
-    /// Sends a hint to the node that is to have it, unless that node is unreachable. Returns
-    /// whether the hint is misplaced.
+    /// Sends a hint to its receiver, unless that node is unreachable. Returns whether the hint is
+    /// misplaced.
     fn hand_off(&mut self, cx: &mut NodeContext, target: NodeId, hint: Hint) -> bool {
         let now = cx.now;
         let Some(key) = HintKey::parse(&hint.row) else {
             return false;
         };
-        if cx.buckets.is_over(key.bucket, key.vnode.keyspace) {
+        if cx
+            .buckets
+            .is_generation_dropped(key.bucket, key.vnode.keyspace)
+        {
             self.delete_obsolete(cx, &hint.row);
             return false;
         }
-        let is_misplaced = !self.is_to_hold(cx, &key) || must_leave(cx, &key);
+        let is_misplaced =
+            !self.is_target_in_latest_layout(cx, &key) || must_leave_region(cx, &key);
         let Some(to) = self.hint_receiver(cx, &key) else {
             return is_misplaced;
         };
@@ -337,7 +359,7 @@ impl Handoff {
         let (count, bytes) = self.in_flight.entry(target).or_default();
         *count += 1;
         *bytes += hint.record.len();
-        let until = cx.timeouts.begin(now, id, to, RESPONSE_TIMEOUT);
+        let until = cx.timeouts.start_request(now, id, to, RESPONSE_TIMEOUT);
         let sent = InFlightHint {
             target,
             to,
@@ -381,7 +403,7 @@ impl Handoff {
         }
     }
 
-    /// Handles the reply to a hint. Returns false if the reply is about something else.
+    /// Handles the reply to a hint. Returns false if the reply belongs to some other request.
     pub(crate) fn on_handoff_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -408,11 +430,11 @@ impl Handoff {
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
                     Ok(true) => {
                         cx.emit(Event::HandedOff);
-                        if !cx.replica.held().contains_key(&target) {
+                        if !cx.replica.hint_usage().contains_key(&target) {
                             log_debug!(cx, "handoff completed", peer = cx.name_of(target));
                         }
                     }
-                    // More was added to the hint in the meantime.
+                    // More writes were merged into the hint while it was in flight.
                     Ok(false) => cx.emit(Event::HandoffRetried),
                     Err(rejection) => log_failure!(
                         cx,
@@ -423,8 +445,10 @@ impl Handoff {
                 }
             }
             ReplicaReply::Rejected(Rejection::BucketChanged(_))
-                if HintKey::parse(&hint.row)
-                    .is_some_and(|key| cx.buckets.is_over(key.bucket, key.vnode.keyspace)) =>
+                if HintKey::parse(&hint.row).is_some_and(|key| {
+                    cx.buckets
+                        .is_generation_dropped(key.bucket, key.vnode.keyspace)
+                }) =>
             {
                 self.delete_obsolete(cx, &hint.row);
             }

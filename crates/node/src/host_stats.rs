@@ -11,21 +11,21 @@ use quorate_ring::NodeId;
 /// [`Input::HostStats`](crate::Input::HostStats), about once a second.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HostStats {
-    /// The release of Quorate that runs.
+    /// The running Quorate release.
     pub release: String,
     /// Seconds since the process started.
     pub uptime_s: u64,
     /// The storage engine's estimate of the number of records. The status shows it until the node
     /// has counted its keys.
     pub records: u64,
-    /// Bytes that the node's data takes on the disk.
+    /// The size of the node's data on disk, in bytes.
     pub disk_bytes: u64,
     /// Free bytes on the file system of the node's directory. `None` if unknown.
     pub disk_free_bytes: Option<u64>,
-    /// Bytes that must stay free. If fewer are free, the node accepts nothing that adds a value.
-    /// With 0, it accepts everything.
+    /// The number of bytes to keep free. Below it, the node rejects writes that add a value. 0
+    /// disables the check.
     pub disk_reserve_bytes: u64,
-    /// Whether reads of the disk take seconds.
+    /// Whether disk reads are taking seconds.
     pub reads_hang: bool,
     /// Whether the node's thread was hardly ever idle since the last report.
     pub is_saturated: bool,
@@ -35,13 +35,13 @@ pub struct HostStats {
     pub clock_ms: u64,
     /// The validity of the node's certificate.
     pub certificate: CertificateValidity,
-    /// The connections to other nodes. Nodes without a connection are left out.
+    /// The connections to other nodes. Disconnected nodes are omitted.
     pub links: BTreeMap<NodeId, PeerLink>,
     /// Client traffic statistics.
     pub traffic: TrafficStats,
-    /// The backups that the node makes on schedule.
+    /// The status of the node's scheduled backups.
     pub backup: Option<BackupStatus>,
-    /// The nodes of the same process that cannot run, by name, each with the reason.
+    /// The nodes in the same process that have failed, by name, with the reason.
     pub failed_colocated_nodes: BTreeMap<String, String>,
     /// The revoked nodes that have recently tried to connect, by name, with their addresses.
     pub revoked_peers: BTreeMap<String, String>,
@@ -54,20 +54,20 @@ pub struct PeerLink {
     pub round_trip: Duration,
     /// Bytes sent per second, averaged over the last few seconds.
     pub bytes_per_second: u64,
-    /// The bytes of writes and requests that wait to be sent. Anti-entropy does not count.
+    /// The bytes of writes and requests in the send queue, excluding anti-entropy.
     pub queued_bytes: u64,
-    /// Whether a full queue has dropped the copy of a write since the last measurement.
+    /// Whether a full send queue has dropped a replicated write since the last measurement.
     pub has_dropped: bool,
 }
 
 impl PeerLink {
-    /// The time that a message or a response takes to arrive.
+    /// Estimates the one-way latency as half the round-trip time.
     pub(crate) fn one_way(&self) -> Duration {
         self.round_trip / 2
     }
 }
 
-/// The free bytes of a disk that is too full for new values, and how many must be free.
+/// The free and required space, in bytes, of a disk that is too full for new values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LowDiskSpace {
     pub(crate) free: u64,
@@ -81,8 +81,8 @@ impl HostStats {
         free.is_some_and(|free| free / 2 < self.disk_reserve_bytes)
     }
 
-    /// Whether the disk is too full to accept values.
-    pub(crate) fn full(&self) -> Option<LowDiskSpace> {
+    /// Returns the free and required space if the disk is too full to accept values.
+    pub(crate) fn low_disk_space(&self) -> Option<LowDiskSpace> {
         let free = self.disk_free_bytes?;
         (free < self.disk_reserve_bytes).then_some(LowDiskSpace {
             free,

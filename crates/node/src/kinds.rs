@@ -1,5 +1,5 @@
-//! Maps the kind (data type) of a bucket to the rules of its CRDT. The rest of the node only asks
-//! the rules.
+//! Maps a bucket's kind (data type) to the semantics of its CRDT. The rest of the node depends only
+//! on those semantics, not on the kind.
 
 use quorate_crdt::{Action, Operation, ValueKind, ValueSemantics};
 use quorate_protocol::{BucketKind, is_redis_database};
@@ -12,7 +12,7 @@ pub(crate) fn is_database_name(bucket: &str) -> bool {
     is_redis_database(bucket)
 }
 
-/// Whether an operation travels as a write, but changes nothing.
+/// Whether an operation takes the write path but modifies nothing.
 pub(crate) fn only_reads(operation: &Operation) -> bool {
     matches!(operation, Operation::Redis(command) if command.only_reads())
 }
@@ -28,11 +28,12 @@ pub(crate) fn may_exceed_limits(operation: &Operation) -> bool {
 
 /// The first kind whose buckets support an action.
 pub(crate) fn kind_supporting(action: &Action) -> Option<BucketKind> {
-    let mut kinds = BucketKind::ALL.into_iter();
-    kinds.find(|kind| rules_of(*kind).supports(action))
+    BucketKind::ALL
+        .into_iter()
+        .find(|kind| rules_of(*kind).supports(action))
 }
 
-/// How the values of a bucket of this kind behave.
+/// Returns the value semantics for buckets of this kind.
 pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn ValueSemantics {
     let kind = match kind {
         BucketKind::MultiValue => ValueKind::MultiValue,

@@ -5,9 +5,8 @@
 //! [`Output`]s. The *driver* executes the outputs, and reports the results as inputs. The driver is
 //! a server with sockets, the simulator, or a cluster inside a test.
 //!
-//! The node makes direct calls only to the storage. A read returns its result at once. A commit
-//! only queues a batch. Once the batch is on disk, the driver passes an [`Input::Durable`] to the
-//! node.
+//! The node calls only the storage directly. Reads return synchronously, whereas a commit only
+//! queues a batch. Once the batch is on disk, the driver passes an [`Input::Durable`] to the node.
 //!
 //! # Terms
 //!
@@ -16,12 +15,12 @@
 //! `docs/design/protocol.md` has the rules R1 to R19, and `docs/decisions` has the decisions.
 //! Linearizable buckets add Multi-Paxos, with the rules L1 to L14 in `docs/design/linearizable.md`.
 //!
-//! # Where to find what
+//! # Modules
 //!
 //! Each mechanism has a module, whose header says what belongs there. From bottom to top:
 //!
 //! - `api`, `config`, `feature_levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
-//!   settings, what each version can read, and a data structure.
+//!   configuration, feature levels, and basic types.
 //! - `logging`: the macros and rules for log lines.
 //! - `permissions`: what a node and a vnode may do in each lifecycle state.
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
@@ -34,10 +33,10 @@
 //! - `repair`: checks missing values, and repairs corrupt records.
 //! - `anti_entropy`: finds and merges the differences between replicas.
 //! - `membership`: chooses new layouts, and bootstraps nodes.
-//! - `schema`: keeps the bucket tables of all nodes equal.
-//! - `coordinator`: the requests of clients, from the first check to the response. Its module
-//!   `consensus` has the Paxos proposers.
-//! - `node`: passes each input to the other modules, and connects them.
+//! - `schema`: synchronizes the bucket tables of all nodes.
+//! - `coordinator`: handles client requests, from validation to the response. Its module
+//!   `consensus` contains the Paxos proposers.
+//! - `node`: dispatches each input to the other modules, and connects them.
 //!
 //! No module imports from one that comes later in this list. The modules from `handoff` to `schema`
 //! do not import from each other either. A test checks this.

@@ -89,7 +89,7 @@ impl Cause {
         }
     }
 
-    /// Names the node on which the failure occurred.
+    /// Prefixes the cause with the name of the node on which the failure occurred.
     pub(crate) fn on_node(self, name: &str) -> Self {
         Cause {
             text: format!("{name}: {}", self.text).into(),
@@ -173,7 +173,7 @@ impl From<&StorageError> for Cause {
     }
 }
 
-/// A fixed-window rate limit per warning message, on the time of the core.
+/// A fixed-window rate limit per warning message, based on the node's monotonic [`Time`].
 #[derive(Debug, Default)]
 pub(crate) struct WarningLimiter {
     windows: BTreeMap<&'static str, Window>,

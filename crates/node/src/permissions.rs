@@ -1,12 +1,12 @@
-//! The permission table: what a node and its vnodes may do in each lifecycle state.
+//! Defines what a node and its vnodes may do in each lifecycle state.
 //!
-//! An action needs the permission of the node's state, of its role and, if it concerns a vnode, of
-//! that vnode's state. `context::lifecycle` owns the node's state and role, and
-//! `context::completeness` the states of vnodes. `docs/design/lifecycle.md` explains the rules.
+//! An action must be allowed by the node's state, by its role and, if the action concerns a vnode,
+//! by that vnode's state. `context::lifecycle` maintains the node's state and role, and
+//! `context::completeness` the vnode states. `docs/design/lifecycle.md` explains the rules.
 
 use quorate_protocol::{LifecycleState, Rejection};
 
-/// The place of a node in the live layouts.
+/// A node's membership in the live layouts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Role {
     /// No live layout contains the node.
@@ -22,14 +22,14 @@ pub(crate) enum Role {
 /// Whether a vnode has all its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum VnodeState {
-    /// It may lack data, and may have forgotten Paxos votes.
+    /// The vnode may lack data, and may have forgotten Paxos votes.
     Recovering,
-    /// It is new on this node and lacks data, but remembers all its votes.
+    /// The vnode is new on this node and lacks data, but remembers all its votes.
     Bootstrapping,
     Complete,
 }
 
-/// Something that a node needs permission for.
+/// An action that depends on the lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Permission {
     /// Store a write as a replica.
@@ -40,8 +40,8 @@ pub(crate) enum Permission {
     ProposeLayouts,
     /// Coordinate any other request (rule L1).
     Coordinate,
-    /// Coordinate although no replica is reachable. A node that has not finished its join may have
-    /// missed the creation of a bucket, even one that needs all nodes (rule L1).
+    /// Coordinate although no replica is reachable. A node that is still joining may have missed
+    /// the creation of a bucket, even of one whose creation requires all nodes (rule L1).
     CoordinateAsFallback,
     /// Mark a vnode as complete, or report the end of a bootstrap.
     FinishRecovery,
@@ -49,24 +49,18 @@ pub(crate) enum Permission {
     ServeQuorumReads,
     /// Report ready. [`Node::ready`](crate::Node::ready) has further conditions.
     BeReady,
-    /// Rule R3. An unverified node would have to vote like a replica that has lost state, whose
-    /// values count less. The others might then delete a value that only this node has.
+    /// Vote in a missing-value check (rule R3). An unverified node would have to vote like a
+    /// replica that has lost state, whose values carry less weight. The others might then delete a
+    /// value that only this node has.
     VoteOnMissingValues,
     /// Treat a missing value as deleted, and confirm tombstones (rule R15).
     ConfirmDeletes,
     /// Vote in the Paxos of a linearizable vnode (rule L12).
     VoteInVnode,
-    /// Propose for a linearizable vnode. A recovering replica does not ask dead nodes for their
-    /// votes (rule L12).
+    /// Propose for a linearizable vnode. A recovering replica does not collect the votes of dead
+    /// nodes, so dead nodes must not propose (rule L12).
     ProposeInVnode,
     VoteOnLayouts,
-}
-
-/// One row of the table. Each array is indexed by the variants of its enum.
-struct PermissionRule {
-    node: [u8; 6],
-    role: [u8; 4],
-    vnode: [u8; 3],
 }
 
 impl Permission {
@@ -79,31 +73,77 @@ impl Permission {
         }
     }
 
-    /// The columns are:
-    ///
-    /// - node: waiting, syncing, verifying, isolated, learner, active
-    /// - role: non-member, joining, member, dead
-    /// - vnode: recovering, bootstrapping, complete
-    #[rustfmt::skip]
-    const fn row(self) -> PermissionRule {
-        use Permission::*;
-        let (node, role, vnode) = match self {
-            AcceptWrites         => ([1, 1, 1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            Administer           => ([0, 1, 1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            ProposeLayouts       => ([0, 1, 1, 1, 1, 1], [0, 1, 1, 0], [1, 1, 1]),
-            Coordinate           => ([0, 0, 1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            CoordinateAsFallback => ([0, 1, 1, 1, 1, 1], [0, 0, 1, 1], [1, 1, 1]),
-            FinishRecovery       => ([0, 0, 1, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            ServeSingleReads     => ([0, 0, 1, 1, 1, 1], [1, 1, 1, 1], [0, 0, 1]),
-            ServeQuorumReads     => ([0, 0, 0, 1, 1, 1], [1, 1, 1, 1], [0, 0, 1]),
-            BeReady              => ([0, 0, 0, 1, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            VoteOnMissingValues  => ([0, 0, 0, 0, 1, 1], [1, 1, 1, 1], [1, 1, 1]),
-            ConfirmDeletes       => ([0, 0, 0, 0, 1, 1], [1, 1, 1, 1], [0, 0, 1]),
-            VoteInVnode          => ([0, 0, 0, 0, 1, 1], [1, 1, 1, 1], [0, 1, 1]),
-            ProposeInVnode       => ([0, 0, 0, 0, 1, 1], [1, 1, 1, 0], [0, 0, 1]),
-            VoteOnLayouts        => ([0, 0, 0, 0, 0, 1], [1, 1, 1, 1], [1, 1, 1]),
-        };
-        PermissionRule { node, role, vnode }
+    /// Whether a node in `state` has this permission. Each state has all the permissions of the
+    /// states before it.
+    fn is_allowed_in_state(self, state: LifecycleState) -> bool {
+        use LifecycleState::{Active, Isolated, Learner, Verifying, Waiting};
+
+        let has_trusted_layout = state != Waiting;
+        let has_synced_buckets = matches!(state, Verifying | Isolated | Learner | Active);
+        let is_verified_in_region = matches!(state, Isolated | Learner | Active);
+        let is_verified = matches!(state, Learner | Active);
+        let remembers_layout_votes = state == Active;
+
+        match self {
+            Self::AcceptWrites => true,
+            Self::Administer | Self::ProposeLayouts | Self::CoordinateAsFallback => {
+                has_trusted_layout
+            }
+            Self::Coordinate | Self::FinishRecovery | Self::ServeSingleReads => has_synced_buckets,
+            Self::ServeQuorumReads | Self::BeReady => is_verified_in_region,
+            Self::VoteOnMissingValues
+            | Self::ConfirmDeletes
+            | Self::VoteInVnode
+            | Self::ProposeInVnode => is_verified,
+            Self::VoteOnLayouts => remembers_layout_votes,
+        }
+    }
+
+    /// Whether a vnode in the state `vnode` has this permission.
+    fn is_allowed_for_vnode(self, vnode: VnodeState) -> bool {
+        let has_all_data = vnode == VnodeState::Complete;
+        let remembers_votes = matches!(vnode, VnodeState::Bootstrapping | VnodeState::Complete);
+
+        match self {
+            Self::ServeSingleReads
+            | Self::ServeQuorumReads
+            | Self::ConfirmDeletes
+            | Self::ProposeInVnode => has_all_data,
+            Self::VoteInVnode => remembers_votes,
+            Self::AcceptWrites
+            | Self::Administer
+            | Self::ProposeLayouts
+            | Self::Coordinate
+            | Self::CoordinateAsFallback
+            | Self::FinishRecovery
+            | Self::BeReady
+            | Self::VoteOnMissingValues
+            | Self::VoteOnLayouts => true,
+        }
+    }
+
+    /// Whether a node with `role` has this permission.
+    fn is_allowed_for_role(self, role: Role) -> bool {
+        let is_in_live_layout = role != Role::NonMember;
+        let has_joined = matches!(role, Role::Member | Role::Dead);
+        let is_dead = role == Role::Dead;
+
+        match self {
+            Self::ProposeLayouts => is_in_live_layout && !is_dead,
+            Self::CoordinateAsFallback => has_joined,
+            Self::ProposeInVnode => !is_dead,
+            Self::AcceptWrites
+            | Self::Administer
+            | Self::Coordinate
+            | Self::FinishRecovery
+            | Self::ServeSingleReads
+            | Self::ServeQuorumReads
+            | Self::BeReady
+            | Self::VoteOnMissingValues
+            | Self::ConfirmDeletes
+            | Self::VoteInVnode
+            | Self::VoteOnLayouts => true,
+        }
     }
 }
 
@@ -121,33 +161,34 @@ impl MemberState {
     }
 
     pub(crate) fn allows_for(self, permission: Permission, vnode: VnodeState) -> bool {
-        self.denial(permission, vnode).is_none()
+        self.denial_reason(permission, vnode).is_none()
     }
 
-    /// Like [`MemberState::allows`], with the reason of a denial.
+    /// Like [`MemberState::allows`], but returns the reason for a denial.
     pub(crate) fn check(self, permission: Permission) -> Result<(), Rejection> {
         self.check_for(permission, VnodeState::Complete)
     }
 
-    /// Like [`MemberState::allows_for`], with the reason of a denial.
+    /// Like [`MemberState::allows_for`], but returns the reason for a denial.
     pub(crate) fn check_for(
         self,
         permission: Permission,
         vnode: VnodeState,
     ) -> Result<(), Rejection> {
-        let denial = self.denial(permission, vnode);
-        denial.map_or(Ok(()), |reason| {
-            Err(Rejection::Recovering(reason.to_owned()))
-        })
+        match self.denial_reason(permission, vnode) {
+            None => Ok(()),
+            Some(reason) => Err(Rejection::Recovering(reason.to_owned())),
+        }
     }
 
-    fn denial(self, permission: Permission, vnode: VnodeState) -> Option<&'static str> {
-        let row = permission.row();
-        if row.node[self.state as usize] == 0 {
+    /// Returns why the permission is denied, if it is. The node's state takes precedence over the
+    /// vnode's state, which takes precedence over the role.
+    fn denial_reason(self, permission: Permission, vnode: VnodeState) -> Option<&'static str> {
+        if !permission.is_allowed_in_state(self.state) {
             Some(self.state.reason())
-        } else if row.vnode[vnode as usize] == 0 {
+        } else if !permission.is_allowed_for_vnode(vnode) {
             Some("streaming data from other replicas")
-        } else if row.role[self.role as usize] == 1 {
+        } else if permission.is_allowed_for_role(self.role) {
             None
         } else if self.role == Role::Dead {
             Some("declared dead")

@@ -1,22 +1,21 @@
-//! Schema synchronization: keeps this node's bucket table equal to those of the other nodes. It
-//! compares tables with each other node in turn, and parks requests for incarnations
-//! (*generations*) of buckets that this node does not know yet.
+//! Schema synchronization: keeps this node's bucket table in sync with those of the other nodes. It
+//! compares tables with its peers in round-robin order, and parks requests for bucket incarnations
+//! (*generations*) that this node does not know yet.
 //!
 //! The table itself is in `cluster::buckets`. `context::buckets` merges entries into it, and
 //! `coordinator::admin::bucket_change` makes the changes that clients request.
 //!
 //! # Parked requests
 //!
-//! A request for a bucket generation that this node does not know yet is parked. It waits until its
-//! sender has sent its bucket table.
+//! A request for an unknown bucket generation is parked until its sender has sent its bucket table.
 //!
-//! The sender has the bucket's entry, because a node that writes in a generation, or holds data of
-//! it, always has the entry. So this node gets the entry from the sender before it stores any data
-//! of the generation.
+//! The sender must have the bucket's entry, because every node that writes in a generation or holds
+//! its data has the entry. This node therefore gets the entry before it stores any data of the
+//! generation.
 //!
-//! Suppose that this node stored the write first, and asked for the entry later. By then, all nodes
-//! that have the entry could be permanently lost. The nodes that are left would reject requests for
-//! the earlier generation, and none of them would have the entry of the later one.
+//! If this node stored the write first and requested the entry later, all nodes that have the entry
+//! could be permanently lost by then. The remaining nodes would reject requests for the earlier
+//! generation, and none of them would have the entry of the later one.
 //!
 //! *Invariant (R11):* a node has the entry of a generation before it stores a record of that
 //! generation, and before it replies that it has none.
@@ -28,21 +27,21 @@ use quorate_protocol::{Header, Message, Rejection, ReplicaReply, ReplicaRequest,
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
-use crate::context::replicas::about;
+use crate::context::replicas::buckets_and_size;
 use crate::time::Time;
 
-/// The maximum number of parked requests. Further requests are rejected, except the first one of
-/// each node, because that one makes this node ask for the sender's table.
+/// The maximum number of parked requests. Further requests are rejected, except for the first from
+/// each node, which triggers the request for that node's table.
 const REQUESTS_MAX: usize = 256;
-/// The maximum size of all parked requests together, with the same exception.
+/// The maximum total size of all parked requests, with the same exception as [`REQUESTS_MAX`].
 const BYTES_MAX: usize = 16 << 20;
-/// How long to wait before the sender is asked for its table again. It may have sent its table
+/// How long to wait before requesting the sender's table again. The sender may have sent its table
 /// before it knew the generation.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// A parked request is rejected after this time.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
-/// A parked request.
+/// A request that is waiting for the entry of its bucket generation.
 #[derive(Debug)]
 pub(crate) struct ParkedRequest {
     from: NodeId,
@@ -53,14 +52,14 @@ pub(crate) struct ParkedRequest {
     request: ReplicaRequest,
 }
 
-/// Keeps this node's bucket table equal to those of the other nodes.
+/// Keeps this node's bucket table in sync with those of the other nodes.
 #[derive(Debug)]
 pub(crate) struct SchemaSync {
     /// When to compare bucket tables with the next node.
     compare_tables_at: Time,
-    /// The node with which they were compared last.
+    /// The peer of the latest comparison.
     tables_compared_with: Option<NodeId>,
-    /// Requests that wait until this node knows their buckets.
+    /// Requests that are waiting for this node to learn their bucket generations.
     parked_requests: Vec<ParkedRequest>,
 }
 
@@ -76,11 +75,11 @@ impl Default for SchemaSync {
 
 impl SchemaSync {
     /// When to compare bucket tables next.
-    pub(crate) fn compare_at(&self) -> Time {
+    pub(crate) fn next_comparison_at(&self) -> Time {
         self.compare_tables_at
     }
 
-    /// Parks a request for an unknown generation, and asks its sender for its bucket table.
+    /// Parks a request for an unknown generation, and requests the sender's bucket table.
     pub(crate) fn park(
         &mut self,
         cx: &mut NodeContext,
@@ -95,7 +94,10 @@ impl SchemaSync {
             .clone()
             .find(|p| p.from == from)
             .map(|p| p.requested_at);
-        let bytes = others.map(|p| about(&p.request).1).sum::<usize>() + about(&request).1;
+        let bytes = others
+            .map(|p| buckets_and_size(&p.request).1)
+            .sum::<usize>()
+            + buckets_and_size(&request).1;
         let is_full = self.parked_requests.len() >= REQUESTS_MAX || bytes > BYTES_MAX;
         let requested_at = match requested_at {
             Some(_) if is_full => return reject(cx, from, id, &request),
@@ -121,53 +123,62 @@ impl SchemaSync {
         if self.parked_requests.is_empty() {
             return Vec::new();
         }
-        let all = std::mem::take(&mut self.parked_requests).into_iter();
-        let (rest, ready) = all.partition(|p| cx.is_for_unknown_generation(&p.request));
-        self.parked_requests = rest;
-        let ready: Vec<ParkedRequest> = ready;
-        let message = |p: ParkedRequest| (p.from, Message::Replica(p.id, p.header, p.request));
-        ready.into_iter().map(message).collect()
+        let (still_parked, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.parked_requests)
+            .into_iter()
+            .partition(|parked| cx.is_for_unknown_generation(&parked.request));
+        self.parked_requests = still_parked;
+        ready
+            .into_iter()
+            .map(|parked| {
+                (
+                    parked.from,
+                    Message::Replica(parked.id, parked.header, parked.request),
+                )
+            })
+            .collect()
     }
 
-    /// When parked requests next need attention.
-    pub(crate) fn parked_at(&self) -> Option<Time> {
-        let due = |p: &ParkedRequest| {
-            p.requested_at
-                .after(RETRY_INTERVAL)
-                .min(p.since.after(KEPT_FOR))
-        };
-        self.parked_requests.iter().map(due).min()
+    /// Returns when the next parked request is due for a retry or expires.
+    pub(crate) fn parked_due_at(&self) -> Option<Time> {
+        self.parked_requests
+            .iter()
+            .map(|parked| {
+                let retry_at = parked.requested_at.after(RETRY_INTERVAL);
+                retry_at.min(parked.since.after(KEPT_FOR))
+            })
+            .min()
     }
 
-    /// Asks again for tables that have not arrived, and rejects requests that have waited too long.
+    /// Rejects the requests that have been parked too long, and retries unanswered table requests.
     pub(crate) fn expire_parked(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         if self.parked_requests.is_empty() {
             return;
         }
         let all = std::mem::take(&mut self.parked_requests).into_iter();
-        let (old, mut rest): (Vec<_>, Vec<_>) = all.partition(|p| now.since(p.since) >= KEPT_FOR);
-        for pending in old {
+        let (expired, mut rest): (Vec<_>, Vec<_>) =
+            all.partition(|p| now.since(p.since) >= KEPT_FOR);
+        for pending in expired {
             reject(cx, pending.from, pending.id, &pending.request);
         }
-        let mut late = BTreeSet::new();
+        let mut overdue_senders = BTreeSet::new();
         for pending in &mut rest {
             if now.since(pending.requested_at) >= RETRY_INTERVAL {
-                late.insert(pending.from);
+                overdue_senders.insert(pending.from);
                 pending.requested_at = now;
             }
         }
         self.parked_requests = rest;
-        for node in late {
+        for node in overdue_senders {
             cx.retry_bucket_table(node);
         }
     }
 }
 
-/// Tells the sender that nothing was done.
+/// Rejects a request as unavailable, which indicates to the sender that it had no effect.
 fn reject(cx: &mut NodeContext, from: NodeId, id: RequestId, request: &ReplicaRequest) {
     if let ReplicaRequest::Merge(merge) = request {
-        cx.note_rejected(merge);
+        cx.record_rejected_merge(merge);
     }
     let rejected = ReplicaReply::Rejected(Rejection::Unavailable {
         needed: 1,
@@ -178,8 +189,8 @@ fn reject(cx: &mut NodeContext, from: NodeId, id: RequestId, request: &ReplicaRe
 }
 
 impl SchemaSync {
-    /// Compares bucket tables with the next node in turn, if it is time.
-    pub(crate) fn compare_tables_in_turn(&mut self, cx: &mut NodeContext) {
+    /// Compares bucket tables with the next peer in round-robin order, if a comparison is due.
+    pub(crate) fn compare_with_next_peer(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         if now < self.compare_tables_at {
             return;
@@ -197,7 +208,6 @@ impl SchemaSync {
     }
 }
 
-/// How often a node compares its bucket table with that of another node. It goes through the nodes
-/// in turn. Tables are also compared whenever a node becomes reachable, so this only finds changes
-/// that were lost on the way.
+/// How often a node compares its bucket table with the next peer's. Tables are also compared
+/// whenever a node becomes reachable, so this only catches changes that were lost in transit.
 pub(crate) const COMPARE_TABLES_EVERY_US: u64 = 10_000_000;

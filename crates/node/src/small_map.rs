@@ -1,11 +1,11 @@
-//! A map for few entries, as a sorted vector.
+//! A map for a small number of entries, backed by a sorted vector.
 
 use litemap::LiteMap;
 
-/// A map that is a sorted vector. Most maps of a node have one entry for each replica of a key, or
-/// for each exchange in progress. For these it takes less memory than a `BTreeMap`, and the
-/// compiler generates a fraction of the code.
+/// A map backed by a sorted vector. Most of a node's maps have one entry per replica of a key, or
+/// per exchange in progress. At that size it takes less memory than a `BTreeMap`, and compiles to a
+/// fraction of the code.
 ///
-/// An insertion moves all later entries. So a map that can have thousands of large entries should
-/// be a `BTreeMap`.
+/// An insertion shifts all later entries, so use a `BTreeMap` for a map that can have thousands of
+/// large entries.
 pub type SmallMap<K, V> = LiteMap<K, V>;

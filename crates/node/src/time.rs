@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-/// Microseconds since an origin that the driver chose. It never decreases. The core gets it with
-/// each input, and reads no clock.
+/// Microseconds since an origin chosen by the driver. It never decreases. The core receives it with
+/// each input, and never reads a clock itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// The time that is this much earlier, but not before zero.
+    /// The time `duration` earlier, saturating at zero.
     pub(crate) fn before(self, duration: Duration) -> Time {
         Time(self.0.saturating_sub(duration.as_micros() as u64))
     }

@@ -1,8 +1,8 @@
 //! The bounded notification backlogs of one node, and the long polls that wait for them. As with
 //! the replication backlog of Redis, a reader resumes from its offset unless it is too far behind.
 //!
-//! All items of a node are numbered in one sequence. So one position serves for several backlogs,
-//! and their items keep their order.
+//! All items on a node share one sequence of numbers, so a single position covers several backlogs
+//! and preserves the order of their items.
 //!
 //! *Invariant:* a listener gets each item after its position once, or learns of a gap.
 
@@ -18,32 +18,33 @@ use quorate_protocol::{
 
 use crate::quotas::{Account, CredentialQuotas, Reservation, Resource};
 
-/// The default memory for the notifications of a node, in bytes.
+/// The default memory limit for a node's notifications, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 
 /// How long a long poll waits for notifications. An empty response confirms that the listener has
 /// missed nothing.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
-/// The longest wait that a poll can ask for. Listeners give up on a node after four seconds.
+/// The longest wait that a poll can request. Listeners time out after four seconds.
 pub(crate) const POLL_WAIT_MAX: Duration = Duration::from_secs(3);
-/// A listener stays registered for this long after the wait of its last poll.
+/// How long a listener remains registered after its last poll's wait has elapsed.
 const LISTENER_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long a changed key is kept.
 const CHANGE_AGE_MAX: Duration = Duration::from_secs(3);
 /// How long a message is kept. A listener that cannot reach the node for longer has a gap.
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
-/// How often old items, listeners and long polls are looked for.
+/// How often expired items, listeners and long polls are swept.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// A response ends once its items have this size, in bytes: for changes, and for messages.
+/// The size in bytes at which a response is cut off, indexed by [`Topic`]: changes, then messages.
 const RESPONSE_BYTES: [usize; 2] = [128 << 10, 1 << 20];
 /// [`BacklogTable::responses`] stops serving polls once its responses reach this size, in bytes.
 const ITERATION_BYTES: usize = 8 << 20;
-/// The largest item that is not a message, in bytes.
+/// The maximum size of an item other than a message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of listeners that a backlog knows. Further ones get its items nevertheless.
+/// The maximum number of listeners that a backlog tracks. Additional listeners still receive its
+/// items.
 const LISTENERS_MAX: usize = 1024;
 
-/// The number of an item, and when it was added.
+/// An item's sequence number and the time at which it was added.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ItemPosition {
     number: u64,
@@ -53,13 +54,13 @@ struct ItemPosition {
 /// The latest items of one topic of one bucket.
 #[derive(Debug)]
 struct Backlog {
-    /// The credential that has created the backlog pays for it and for its items.
+    /// Charges the backlog and its items to the credential that created it.
     lease: Reservation,
     items: VecDeque<(ItemPosition, Notification)>,
     bytes: usize,
     /// The latest item that the backlog has dropped, or may have missed.
     lost: Option<ItemPosition>,
-    /// The listeners, each with the time at which it stops counting.
+    /// The registered listeners, each with its expiry time.
     listeners: BTreeMap<u64, (Duration, Reservation)>,
 }
 
@@ -67,10 +68,10 @@ impl Backlog {
     /// Drops the oldest items while the condition holds. Returns their size in bytes.
     fn drop_while(&mut self, is_dropped: impl Fn(&Backlog, ItemPosition) -> bool) -> usize {
         let before = self.bytes;
-        while let Some((mark, item)) = self.items.front()
-            && is_dropped(self, *mark)
+        while let Some((position, item)) = self.items.front()
+            && is_dropped(self, *position)
         {
-            self.lost = Some(*mark);
+            self.lost = Some(*position);
             self.bytes -= item.bytes();
             self.items.pop_front();
         }
@@ -96,27 +97,28 @@ pub struct BacklogStats {
     pub gaps: u64,
 }
 
-/// The backlogs of one node. `W` says where a response goes.
+/// The backlogs of one node. `W` identifies the recipient of a response.
 ///
 /// The driver passes on requests and changed keys. After each iteration, and a few times a second,
-/// it calls [`BacklogTable::responses`] and [`BacklogTable::take_listened`].
+/// it calls [`BacklogTable::responses`] and [`BacklogTable::take_watched_buckets`].
 #[derive(Debug)]
 pub struct BacklogTable<W> {
     run: u64,
     bytes_max: usize,
     /// The number of the next item.
     next: u64,
-    /// The backlogs of each [`Topic`], by the names of their buckets.
+    /// The backlogs of each [`Topic`], by bucket name.
     backlogs: [BTreeMap<String, Backlog>; 2],
-    /// The latest lost message of all backlogs that were removed.
+    /// The most recently lost message across all removed backlogs.
     forgotten: Option<ItemPosition>,
-    /// The long polls that wait, each with its time of arrival.
+    /// The pending long polls, each with its arrival time.
     polls: Vec<(W, LongPoll, Duration, Reservation)>,
     shares: CredentialQuotas,
-    /// Publishers that are sent to another node once the listeners have all earlier messages.
+    /// Publishers to redirect to another node once the listeners have received all earlier
+    /// messages.
     late_publishers: Vec<W>,
     responses: Vec<(W, Response)>,
-    /// Whether a long poll that waits may have a response.
+    /// Whether a pending long poll may be ready for a response.
     may_respond: bool,
     has_new_listened: bool,
     is_closed: bool,
@@ -147,13 +149,13 @@ impl<W> BacklogTable<W> {
         }
     }
 
-    /// Takes a request. [`BacklogTable::responses`] returns its response, now or later.
+    /// Submits a request. [`BacklogTable::responses`] returns the response, now or later.
     pub fn submit(&mut self, now: Duration, waiter: W, action: NotifyAction) {
         self.submit_as(now, None, waiter, action);
     }
 
-    /// Like [`BacklogTable::submit`], within the share of a credential. Returns whether the request
-    /// is rejected because that share is exhausted.
+    /// Like [`BacklogTable::submit`], but charged to a credential's quota. Returns whether the
+    /// request was rejected because that quota is exhausted.
     pub fn submit_as(
         &mut self,
         now: Duration,
@@ -168,7 +170,7 @@ impl<W> BacklogTable<W> {
 
     fn handle(&mut self, now: Duration, account: &mut Account, waiter: W, action: NotifyAction) {
         let response = match action {
-            NotifyAction::LongPoll(poll) => match self.listen(now, account, &poll) {
+            NotifyAction::LongPoll(poll) => match self.register_listener(now, account, &poll) {
                 Ok(lease) => return self.polls.push((waiter, poll, now, lease)),
                 Err(rejection) => Response::Rejected(rejection),
             },
@@ -187,7 +189,8 @@ impl<W> BacklogTable<W> {
         self.push(now, Topic::Changes, bucket, Notification::Changed(key));
     }
 
-    /// Sets whether the node takes no messages, because it stops or has left the layout.
+    /// Sets whether the node rejects new messages, because it is shutting down or has left the
+    /// layout.
     pub fn set_closed(&mut self, is_closed: bool) {
         self.may_respond |= is_closed != self.is_closed;
         self.is_closed = is_closed;
@@ -197,17 +200,19 @@ impl<W> BacklogTable<W> {
     /// or has timed out. This takes at most three seconds.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        let mut backlogs = self.backlogs[Topic::Messages as usize].values();
-        self.is_closed && backlogs.all(|backlog| backlog.listeners.is_empty())
+        self.is_closed
+            && self.backlogs[Topic::Messages as usize]
+                .values()
+                .all(|backlog| backlog.listeners.is_empty())
     }
 
-    /// The buckets whose changes are needed, if they are others than at the last call.
-    pub fn take_listened(&mut self) -> Option<impl Iterator<Item = &str>> {
+    /// Returns the buckets that have change listeners, if that set has changed since the last call.
+    pub fn take_watched_buckets(&mut self) -> Option<impl Iterator<Item = &str>> {
         let buckets = self.backlogs[Topic::Changes as usize].keys();
         std::mem::take(&mut self.has_new_listened).then(|| buckets.map(String::as_str))
     }
 
-    /// The figures for metrics.
+    /// Returns the statistics for metrics.
     #[must_use]
     pub fn stats(&self) -> BacklogStats {
         BacklogStats {
@@ -216,8 +221,9 @@ impl<W> BacklogTable<W> {
         }
     }
 
-    /// The responses that are due, or the first of them if they are large. `layout_version` and
-    /// `generation_of` say what the node knows.
+    /// Returns the responses that are due, or only the first few if they are large.
+    /// `layout_version` and `generation_of` supply the node's current layout version and bucket
+    /// generations.
     pub fn responses(
         &mut self,
         now: Duration,
@@ -229,16 +235,16 @@ impl<W> BacklogTable<W> {
         }
         if std::mem::take(&mut self.may_respond) {
             let mut bytes = 0;
-            for (waiter, poll, at, lease) in std::mem::take(&mut self.polls) {
-                let is_due = now >= at + wait_of(&poll) || self.has_response(&poll);
+            for (waiter, poll, arrived_at, lease) in std::mem::take(&mut self.polls) {
+                let is_due = now >= arrived_at + wait_duration(&poll) || self.has_response(&poll);
                 if !is_due || bytes >= ITERATION_BYTES {
                     self.may_respond |= is_due;
-                    self.polls.push((waiter, poll, at, lease));
+                    self.polls.push((waiter, poll, arrived_at, lease));
                     continue;
                 }
                 let generations = poll.buckets.iter().map(|b| u64::from(generation_of(b)));
                 let notifications =
-                    self.notifications(&poll, at, layout_version, generations.sum());
+                    self.notifications(&poll, arrived_at, layout_version, generations.sum());
                 let items = notifications.items.iter().flat_map(|(_, items)| items);
                 bytes += items.map(Notification::bytes).sum::<usize>();
                 self.stats.gaps +=
@@ -248,14 +254,15 @@ impl<W> BacklogTable<W> {
             }
         }
         if self.is_drained() || !self.is_closed {
-            let reject = |waiter| (waiter, Response::Rejected(Rejection::Draining));
-            self.responses
-                .extend(self.late_publishers.drain(..).map(reject));
+            for waiter in self.late_publishers.drain(..) {
+                self.responses
+                    .push((waiter, Response::Rejected(Rejection::Draining)));
+            }
         }
         std::mem::take(&mut self.responses)
     }
 
-    /// The backlog of a bucket, which is created if necessary.
+    /// Returns a bucket's backlog, creating it if necessary.
     fn backlog(
         &mut self,
         now: Duration,
@@ -264,12 +271,12 @@ impl<W> BacklogTable<W> {
         bucket: &str,
     ) -> Result<&mut Backlog, Rejection> {
         if self.bytes_max == 0 {
-            let why = "notifications are disabled on this node (notify_backlog_bytes is 0)";
-            return Err(Rejection::InvalidArgument(why.to_owned()));
+            let reason = "notifications are disabled on this node (notify_backlog_bytes is 0)";
+            return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
         if bucket.len() > BUCKET_BYTES_MAX {
-            let why = format!("bucket name too long (limit {BUCKET_BYTES_MAX} bytes)");
-            return Err(Rejection::Malformed(why));
+            let reason = format!("bucket name too long (limit {BUCKET_BYTES_MAX} bytes)");
+            return Err(Rejection::Malformed(reason));
         }
         let backlogs = &mut self.backlogs[topic as usize];
         if !backlogs.contains_key(bucket)
@@ -283,7 +290,7 @@ impl<W> BacklogTable<W> {
                 listeners: BTreeMap::new(),
             });
             if topic == Topic::Changes {
-                // One number stands for all changes that were not recorded.
+                // Reserve one sequence number to represent all earlier, unrecorded changes.
                 let number = self.next;
                 self.next += 1;
                 backlog.lost = Some(ItemPosition { number, at: now });
@@ -293,20 +300,22 @@ impl<W> BacklogTable<W> {
         backlogs.get_mut(bucket).ok_or(Rejection::Overloaded)
     }
 
-    /// Registers the listener of a long poll. Returns the lease with which the poll waits.
-    fn listen(
+    /// Registers the listener of a long poll. Returns the quota reservation that the poll holds
+    /// while it waits.
+    fn register_listener(
         &mut self,
         now: Duration,
         account: &mut Account,
         poll: &LongPoll,
     ) -> Result<Reservation, Rejection> {
         if poll.buckets.len() > POLL_BUCKETS_MAX {
-            let why = format!("too many buckets in a long poll (limit {POLL_BUCKETS_MAX})");
-            return Err(Rejection::Malformed(why));
+            let reason = format!("too many buckets in a long poll (limit {POLL_BUCKETS_MAX})");
+            return Err(Rejection::Malformed(reason));
         }
-        let waiting = account.reserve(poll.topic, Resource::Polls, poll.buckets.len().max(1));
-        let waiting = waiting.ok_or(Rejection::Overloaded)?;
-        let until = now + wait_of(poll) + LISTENER_GRACE_PERIOD;
+        let waiting = account
+            .reserve(poll.topic, Resource::Polls, poll.buckets.len().max(1))
+            .ok_or(Rejection::Overloaded)?;
+        let until = now + wait_duration(poll) + LISTENER_GRACE_PERIOD;
         let is_closed = self.is_closed;
         let has_all = poll.position.is_some_and(|p| p.run == self.run && p.is_end);
         for bucket in &poll.buckets {
@@ -338,13 +347,14 @@ impl<W> BacklogTable<W> {
         // An item must fit into the half that a full backlog keeps.
         let limit = match item {
             Notification::Changed(_) => {
-                let why = "clients cannot publish change notifications";
-                return Err(Rejection::Malformed(why.to_owned()));
+                let reason = "clients cannot publish change notifications";
+                return Err(Rejection::Malformed(reason.to_owned()));
             }
             Notification::Message { .. } => self.bytes_max / 3,
             _ => COUNTS_BYTES_MAX.min(self.bytes_max / 3),
         };
-        let (size, limit) = (item.bytes() as u64, limit as u64);
+        let size = item.bytes() as u64;
+        let limit = limit as u64;
         if size > limit {
             return Err(Rejection::TooLarge { size, limit });
         }
@@ -354,12 +364,16 @@ impl<W> BacklogTable<W> {
     }
 
     fn push(&mut self, now: Duration, topic: Topic, bucket: &str, item: Notification) {
-        // The credential with the most bytes makes room in its largest backlog, so that neither a
-        // busy credential nor a busy bucket causes a gap for a quiet one.
-        let size = |of: &&mut Backlog| (of.lease.owner_bytes().load(Relaxed), of.bytes);
+        // Evict from the largest backlog of the credential that uses the most memory, so that
+        // neither a busy credential nor a busy bucket causes a gap for a quiet one.
         while self.stats.bytes + item.bytes() > self.bytes_max {
-            let backlogs = self.backlogs.iter_mut().flat_map(BTreeMap::values_mut);
-            let Some(largest) = backlogs.filter(|r| r.bytes > 0).max_by_key(size) else {
+            let largest = self
+                .backlogs
+                .iter_mut()
+                .flat_map(BTreeMap::values_mut)
+                .filter(|backlog| backlog.bytes > 0)
+                .max_by_key(|backlog| (backlog.lease.owner_bytes().load(Relaxed), backlog.bytes));
+            let Some(largest) = largest else {
                 break;
             };
             let half = largest.bytes / 2;
@@ -392,55 +406,66 @@ impl<W> BacklogTable<W> {
                 backlog.listeners.retain(|_, (until, _)| *until > now);
                 let is_needed = topic == Topic::Messages || !backlog.listeners.is_empty();
                 self.stats.bytes -=
-                    backlog.drop_while(|_, mark| !is_needed || mark.at + age_max < now);
-                let stays = !backlog.items.is_empty() || !backlog.listeners.is_empty();
+                    backlog.drop_while(|_, position| !is_needed || position.at + age_max < now);
+                let is_in_use = !backlog.items.is_empty() || !backlog.listeners.is_empty();
                 match topic {
-                    Topic::Changes => self.has_new_listened |= !stays,
-                    Topic::Messages if !stays => self.forgotten = self.forgotten.max(backlog.lost),
+                    Topic::Changes => self.has_new_listened |= !is_in_use,
+                    Topic::Messages if !is_in_use => {
+                        self.forgotten = self.forgotten.max(backlog.lost)
+                    }
                     Topic::Messages => {}
                 }
-                stays
+                is_in_use
             });
         }
     }
 
-    /// The number of the first item that a long poll asks for, if its position is of this run.
-    fn start_of(&self, poll: &LongPoll) -> Option<u64> {
-        let position = poll.position.filter(|position| position.run == self.run);
-        position.map(|position| position.next)
+    /// Returns the sequence number of the first item that a poll requests, or `None` unless its
+    /// position belongs to the node's current run.
+    fn first_requested_number(&self, poll: &LongPoll) -> Option<u64> {
+        poll.position
+            .filter(|position| position.run == self.run)
+            .map(|position| position.next)
     }
 
     fn has_response(&self, poll: &LongPoll) -> bool {
-        let Some(start) = self.start_of(poll).filter(|_| !self.is_closed) else {
+        if self.is_closed {
+            return true;
+        }
+        let Some(start) = self.first_requested_number(poll) else {
             return true;
         };
         let backlogs = &self.backlogs[poll.topic as usize];
-        let mut backlogs = poll
-            .buckets
+        poll.buckets
             .iter()
-            .filter_map(|bucket| backlogs.get(bucket));
-        backlogs.any(|backlog| {
-            let latest = backlog.items.back().map(|(mark, _)| *mark).or(backlog.lost);
-            latest.is_some_and(|mark| mark.number >= start)
-        })
+            .filter_map(|bucket| backlogs.get(bucket))
+            .any(|backlog| {
+                let latest = backlog
+                    .items
+                    .back()
+                    .map(|(position, _)| *position)
+                    .or(backlog.lost);
+                latest.is_some_and(|position| position.number >= start)
+            })
     }
 
-    /// The response to a long poll that has arrived at this time.
+    /// Builds the response to a long poll that arrived at `arrived_at`.
     fn notifications(
         &self,
         poll: &LongPoll,
-        at: Duration,
+        arrived_at: Duration,
         layout_version: u64,
         generations: u64,
     ) -> Notifications {
-        let start = self.start_of(poll);
-        let since = at.saturating_sub(Duration::from_millis(poll.age_ms));
+        let start = self.first_requested_number(poll);
+        let since = arrived_at.saturating_sub(Duration::from_millis(poll.age_ms));
         let is_wanted =
             |mark: ItemPosition| start.map_or(mark.at >= since, |start| mark.number >= start);
-        // The listener has not got the end of an earlier run, so the node has crashed.
+        // The listener never saw the end of the previous run, so the node must have crashed.
         let has_crashed = start.is_none() && poll.position.is_some_and(|p| !p.is_end);
 
-        let (mut gaps, mut queues) = (Vec::new(), Vec::new());
+        let mut gaps = Vec::new();
+        let mut queues = Vec::new();
         for bucket in &poll.buckets {
             let backlog = self.backlogs[poll.topic as usize].get(bucket);
             let has_lost = backlog
@@ -454,7 +479,9 @@ impl<W> BacklogTable<W> {
                 gaps.push(bucket.clone());
             }
             // After a gap, a watcher reads everything again.
-            if let Some(backlog) = backlog.filter(|_| !has_gap || poll.topic == Topic::Messages) {
+            if let Some(backlog) = backlog
+                && (!has_gap || poll.topic == Topic::Messages)
+            {
                 let first = backlog.items.partition_point(|(mark, _)| !is_wanted(*mark));
                 queues.push((&bucket[..], backlog.items.range(first..).peekable()));
             }
@@ -475,7 +502,7 @@ impl<W> BacklogTable<W> {
     }
 }
 
-fn wait_of(poll: &LongPoll) -> Duration {
+fn wait_duration(poll: &LongPoll) -> Duration {
     match poll.topic {
         Topic::Changes => {
             Duration::from_millis(poll.wait_ms.into()).clamp(POLL_WAIT, POLL_WAIT_MAX)
@@ -485,8 +512,8 @@ fn wait_of(poll: &LongPoll) -> Duration {
     }
 }
 
-/// Takes the items of several buckets in the order of their numbers, until they have this size in
-/// bytes. Also returns the number of the first item that is left.
+/// Merges the items of several buckets in sequence order until they reach `bytes_max`. Also returns
+/// the sequence number of the first remaining item.
 fn merge<'a>(
     mut queues: Vec<(
         &str,
@@ -497,13 +524,16 @@ fn merge<'a>(
     let mut items: Vec<(String, Vec<Notification>)> = Vec::new();
     let mut bytes = 0;
     loop {
-        let heads = queues.iter_mut();
-        let heads = heads.filter_map(|(bucket, queue)| Some((*queue.peek()?, *bucket, queue)));
-        let Some(((mark, item), bucket, queue)) = heads.min_by_key(|((mark, _), ..)| *mark) else {
+        let heads = queues
+            .iter_mut()
+            .filter_map(|(bucket, queue)| Some((*queue.peek()?, *bucket, queue)));
+        let Some(((position, item), bucket, queue)) =
+            heads.min_by_key(|((position, _), ..)| *position)
+        else {
             return (items, None);
         };
         if bytes >= bytes_max {
-            return (items, Some(mark.number));
+            return (items, Some(position.number));
         }
         queue.next();
         bytes += item.bytes();

@@ -12,9 +12,9 @@ use quorate_protocol::{
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout};
 
-/// The time for a request for notifications. It includes the wait of a long poll.
+/// The timeout for notification requests, including the wait of a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the list of nodes is used. The shorter time applies if a node has a newer layout.
+/// How long the node list is cached. The minimum applies once a node reports a newer layout.
 const NODES_AGE_MAX: Duration = Duration::from_secs(10);
 const NODES_AGE_MIN: Duration = Duration::from_millis(200);
 
@@ -24,17 +24,17 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 #[derive(Debug)]
 pub(crate) struct Topology {
     version: u64,
-    /// The region of the listener.
+    /// The listener's region.
     pub(crate) region: String,
-    /// The nodes, the nearest first. The flag says whether a node is in the region of the listener.
+    /// All nodes, nearest first, each with whether it is in the listener's region.
     pub(crate) all: Vec<(NodeId, bool)>,
 }
 
-/// Sends the requests of a listener.
+/// Routes a listener's requests to the cluster.
 pub struct ClusterClient {
     send_request: Box<dyn Fn(Header, Request) -> ResponseFuture + Send + Sync>,
     nodes: tokio::sync::Mutex<Option<(Arc<Topology>, Instant)>>,
-    /// The latest version of the layout that a node has reported.
+    /// The highest layout version that any node has reported.
     pub(crate) layout_version: AtomicU64,
 }
 
@@ -45,8 +45,8 @@ impl fmt::Debug for ClusterClient {
 }
 
 impl ClusterClient {
-    /// `send_request` sends a request. It must pass a [`Request::Notify`] to the node that the
-    /// request names, and all other requests to a near node.
+    /// Creates a client. `send_request` must route a [`Request::Notify`] to the node named in the
+    /// request, and all other requests to a nearby node.
     pub fn new<F>(
         send_request: impl Fn(Header, Request) -> F + Send + Sync + 'static,
     ) -> Arc<ClusterClient>
@@ -64,7 +64,7 @@ impl ClusterClient {
         (self.send_request)(header, request)
     }
 
-    /// Asks one node for notifications, or gives it an item. This takes at most four seconds.
+    /// Sends a long poll or an append to one node. Times out after four seconds.
     pub async fn call_node(&self, node: NodeId, action: NotifyAction) -> Response {
         self.call_node_with(Header::default(), node, action).await
     }
@@ -76,13 +76,16 @@ impl ClusterClient {
         action: NotifyAction,
     ) -> Response {
         let request = Request::Notify(NotifyRequest { node, action });
-        let unknown = Response::QuorumTimeout(QuorumTimeout::no_response(true, request.is_write()));
-        let asking = self.send_request(header, request);
-        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or(unknown)
+        let timed_out =
+            Response::QuorumTimeout(QuorumTimeout::no_response(true, request.is_write()));
+        let response = self.send_request(header, request);
+        timeout(REQUEST_TIMEOUT, response)
+            .await
+            .unwrap_or(timed_out)
     }
 
-    /// Publishes a message at the nearest node that takes it. `node` is where the publisher's last
-    /// message went. Messages keep their order, because they go to the same node while it works.
+    /// Publishes a message on the nearest node that accepts it. `node` tracks where the publisher's
+    /// last message went. Using the same node for as long as it works preserves message order.
     ///
     /// # Errors
     /// A rejection if the message was not published, or a timeout if that is unknown.
@@ -101,7 +104,8 @@ impl ClusterClient {
             }
         }
         let mut rejection = Rejection::NO_NODE;
-        let (nodes, tried) = (self.nodes().await, *node);
+        let nodes = self.nodes().await;
+        let tried = *node;
         let all = nodes.iter().flat_map(|nodes| &nodes.all);
         for (candidate, _) in all.filter(|(candidate, _)| Some(*candidate) != tried) {
             rejection = match self.call_node(*candidate, append()).await {
@@ -109,16 +113,16 @@ impl ClusterClient {
                     *node = Some(*candidate);
                     return Ok(());
                 }
-                // This node keeps no notifications, but another one may.
-                Response::Rejected(why @ Rejection::InvalidArgument(_)) => why,
-                Response::Rejected(why) if why.may_succeed_elsewhere() => why,
+                // Notifications are disabled on this node, but another node may accept the message.
+                Response::Rejected(reason @ Rejection::InvalidArgument(_)) => reason,
+                Response::Rejected(reason) if reason.may_succeed_elsewhere() => reason,
                 response => return Err(response),
             };
         }
         Err(Response::Rejected(rejection))
     }
 
-    /// The nodes. `None` if no node has ever described them.
+    /// Returns the cached topology, refreshing it if stale. `None` if it has never been fetched.
     pub(crate) async fn nodes(&self) -> Option<Arc<Topology>> {
         let mut known = self.nodes.lock().await;
         let is_recent = known.as_ref().is_some_and(|(nodes, at)| {

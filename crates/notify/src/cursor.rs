@@ -1,7 +1,8 @@
 //! Conflation: the position of one client in the changes of a watched key or prefix.
 //!
-//! A client has no queue. It gets the latest state of each key that has changed since it last
-//! asked. So a slow client skips states, and its memory is bounded by the number of keys.
+//! There is no per-client queue. A client receives the latest state of each key that has changed
+//! since its last call, so a slow client skips intermediate states and its memory use is bounded by
+//! the number of keys.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use crate::target::Target;
 use crate::watcher::{Snapshot, Watcher};
 
-/// The memory for a key that the client has got, without its name, in bytes.
+/// The memory overhead per delivered key, excluding its name, in bytes.
 const SHOWN_KEY_BYTES: usize = 64;
 
 /// An event delivered to a watch client.
@@ -19,15 +20,16 @@ const SHOWN_KEY_BYTES: usize = 64;
 pub enum Event {
     /// The state of a key. `None` if it has no value.
     Key(Arc<str>, Option<Arc<Snapshot>>),
-    /// The events so far are the values that were present when the watch began. It comes once.
+    /// The initial snapshot is complete: the preceding events were the values present when the
+    /// watch began. Sent once.
     Ready,
 }
 
 #[derive(Debug)]
 enum CursorPhase {
-    /// The client waits until the watcher shows all changes before this time.
+    /// Waiting until the watcher reflects all changes made before this time.
     Waiting(Duration),
-    /// The client gets the present values in the order of their keys. This was the last one.
+    /// Delivering the current values in key order. Holds the last key delivered.
     Snapshot(Option<Arc<str>>),
     Changes,
 }
@@ -36,11 +38,12 @@ enum CursorPhase {
 #[derive(Debug)]
 pub struct Cursor {
     stage: CursorPhase,
-    /// The latest change that the cursor has passed.
+    /// The version of the latest change that the cursor has consumed.
     version: u64,
     /// The keys whose values the client has, with their versions.
     shown: BTreeMap<Arc<str>, u64>,
-    /// The length of their names. A slow client keeps them after the watcher has forgotten them.
+    /// The total length of the keys in `shown`. A slow client retains them after the watcher has
+    /// forgotten them.
     name_bytes: usize,
     /// Keys that the watcher forgot before the client learned of their deletes.
     gone: Vec<Arc<str>>,
@@ -49,7 +52,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Adds a client to a watcher. Its first values come from a check that begins after now.
+    /// Adds a client to a watcher. Its initial values come from a check that starts after `now`.
     pub fn new(watcher: &mut Watcher, now: Duration) -> Cursor {
         watcher.check_soon(now);
         Cursor::since(now)
@@ -67,12 +70,12 @@ impl Cursor {
         }
     }
 
-    /// The memory for the keys whose values the client has, in bytes.
+    /// Returns the memory used to track the delivered keys, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.shown.len() * SHOWN_KEY_BYTES + self.name_bytes
     }
 
-    /// The next event, if there is one now.
+    /// Returns the next event, or `None` if none is available yet.
     pub fn next(&mut self, watcher: &Watcher) -> Option<Event> {
         loop {
             let key = match &self.stage {
@@ -80,7 +83,8 @@ impl Cursor {
                     return None;
                 }
                 CursorPhase::Waiting(_) => {
-                    (self.stage, self.version) = (CursorPhase::Snapshot(None), watcher.version);
+                    self.stage = CursorPhase::Snapshot(None);
+                    self.version = watcher.version;
                     match &watcher.target {
                         Target::Key(key) if watcher.get(key).is_none() => {
                             return Some(Event::Key(key.as_str().into(), None));
@@ -118,8 +122,12 @@ impl Cursor {
     fn next_changed(&mut self, watcher: &Watcher) -> Option<Arc<str>> {
         if watcher.forgotten > self.version.max(self.forgotten) {
             self.forgotten = watcher.forgotten;
-            let gone = self.shown.keys().filter(|key| watcher.get(key).is_none());
-            self.gone = gone.cloned().collect();
+            self.gone = self
+                .shown
+                .keys()
+                .filter(|key| watcher.get(key).is_none())
+                .cloned()
+                .collect();
         }
         self.gone.pop().or_else(|| {
             let (version, key) = watcher.changes.range(self.version + 1..).next()?;

@@ -1,4 +1,4 @@
-//! Fan-in of the notifications of all nodes. One task for each node keeps a long poll open.
+//! Fan-in of the notifications from all nodes. One task per node keeps a long poll open.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -19,14 +19,14 @@ use crate::backlogs::POLL_WAIT;
 use crate::cluster::{ClusterClient, Topology};
 use crate::{AbortOnDrop, lock};
 
-/// How often the feed looks whether the list of nodes has changed.
+/// How often the feed checks for changes to the node list.
 const NODES_INTERVAL: Duration = Duration::from_millis(500);
-/// For how long after its start a feed waits for a position in other regions.
+/// How long a new feed waits to establish its position in other regions.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a failed poll.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The pause after a long poll that has brought changes. It bounds the cost of a listener: a busy
-/// node sends the changes of this time in one response.
+/// The pause after a long poll that returned changes. It bounds the cost of a listener, because a
+/// busy node batches all changes from this interval into one response.
 const CHANGES_PAUSE: Duration = Duration::from_millis(8);
 
 /// An event from a feed.
@@ -36,27 +36,27 @@ pub enum FeedEvent {
     Items(NodeId, String, Vec<Notification>),
     /// Items of this bucket may be lost.
     Gap(String),
-    /// A node has become unreachable, or has another layout or generation of a bucket.
+    /// A node has become unreachable, or reports a different layout version or bucket generation.
     ClusterChanged,
 }
 
-/// The version of a node's layout, and the sum of its generations of the buckets.
+/// A node's layout version, and the sum of the generations that it reports for the polled buckets.
 type View = (u64, u64);
 
 /// A node that the feed polls.
 #[derive(Clone, Copy, Debug, Default)]
 struct Source {
-    /// Whether the latest list has the node.
+    /// Whether the node is in the latest list of nodes to poll.
     is_wanted: bool,
     /// Whether the node is in the region of the listener, or holds a bucket that this region lacks.
     is_near: bool,
     /// Whether the last poll has succeeded. `None` during the first one.
     is_up: Option<bool>,
-    /// When the last poll that has succeeded was sent.
+    /// When the last successful poll was sent.
     last_seen: Option<Instant>,
 }
 
-/// The credentials whose clients share a feed. One of them pays for each long poll.
+/// The credentials whose clients share a feed. Each long poll is charged to one of them.
 #[derive(Debug, Default)]
 pub(crate) struct FeedCredentials(Mutex<Vec<Weak<str>>>);
 
@@ -74,16 +74,16 @@ impl FeedCredentials {
         name
     }
 
-    /// The header for a poll. After each failed poll, the next credential pays, so that one with an
-    /// exhausted share does not stall the others.
+    /// Builds the header for a poll. After each failed poll the next credential is charged, so that
+    /// one with an exhausted quota does not stall the others.
     fn header(&self, failures: usize) -> Header {
-        let names = Vec::from_iter(lock(&self.0).iter().filter_map(Weak::upgrade));
+        let names: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
         let payer = failures.checked_rem(names.len()).map(|index| Principal {
             name: names[index].to_string(),
             ..Principal::default()
         });
         Header {
-            principals: Vec::from_iter(payer),
+            principals: payer.into_iter().collect(),
             ..Header::default()
         }
     }
@@ -93,7 +93,7 @@ impl FeedCredentials {
 struct Shared {
     credentials: Arc<FeedCredentials>,
     cluster: Arc<ClusterClient>,
-    /// The first poll.
+    /// The initial poll request, which each node's task copies.
     poll: LongPoll,
     began: Instant,
     sources: watch::Sender<BTreeMap<NodeId, Source>>,
@@ -109,7 +109,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Begins to listen. The feed polls only as fast as the caller takes its reports.
+    /// Starts listening. The feed polls only as fast as the caller consumes its events.
     #[must_use]
     pub fn start(
         cluster: Arc<ClusterClient>,
@@ -152,26 +152,34 @@ impl Feed {
         (feed, receiver)
     }
 
-    /// Waits until the feed has a position at all reachable nodes of its region. A new feed also
-    /// waits a little for other regions. Otherwise it would miss what they publish while its first
-    /// poll is under way.
+    /// Waits until the feed has established a position on every reachable node in its region. A new
+    /// feed also waits briefly for other regions, because it would otherwise miss messages
+    /// published there while its first poll is in flight.
     pub async fn positioned(&self) {
         let mut sources = self.sources.clone();
-        let has_all = |all: &BTreeMap<NodeId, Source>, only_near: bool| {
-            let is_done = |s: &Source| s.is_up.is_some() || (only_near && !s.is_near);
-            !all.is_empty() && all.values().all(is_done)
+        let all_polled = |all: &BTreeMap<NodeId, Source>, only_near: bool| {
+            !all.is_empty()
+                && all
+                    .values()
+                    .all(|source| source.is_up.is_some() || (only_near && !source.is_near))
         };
         // The sender lives as long as the feed.
-        let _ = timeout_at(self.far_until, sources.wait_for(|all| has_all(all, false))).await;
-        let _ = sources.wait_for(|all| has_all(all, true)).await;
+        let _ = timeout_at(
+            self.far_until,
+            sources.wait_for(|all| all_polled(all, false)),
+        )
+        .await;
+        let _ = sources.wait_for(|all| all_polled(all, true)).await;
     }
 
     /// The nodes whose last poll has succeeded. The nodes of this region come first.
     #[must_use]
     pub fn reachable(&self) -> Vec<NodeId> {
         let sources = self.sources.borrow();
-        let up = sources.iter().filter(|(_, s)| s.is_up == Some(true));
-        let mut up: Vec<_> = up.collect();
+        let mut up: Vec<_> = sources
+            .iter()
+            .filter(|(_, s)| s.is_up == Some(true))
+            .collect();
         up.sort_by_key(|(_, source)| !source.is_near);
         up.into_iter().map(|(node, _)| *node).collect()
     }
@@ -179,21 +187,25 @@ impl Feed {
     /// The time up to which all nodes of this region have sent their notifications.
     pub(crate) fn last_seen(&self) -> Option<Instant> {
         let sources = self.sources.borrow();
-        let near = sources.values().filter(|source| source.is_near);
-        near.map(|source| source.last_seen).min().flatten()
+        sources
+            .values()
+            .filter(|source| source.is_near)
+            .map(|source| source.last_seen)
+            .min()
+            .flatten()
     }
 }
 
 impl Shared {
-    /// Starts a task for each node of the layout.
+    /// Tracks the layout and spawns a polling task per node.
     async fn follow_nodes(self: Arc<Self>) {
         let mut pollers = JoinSet::new();
         let mut last: Option<Arc<Topology>> = None;
         loop {
-            let nodes = self.cluster.nodes().await;
-            if let Some(nodes) = nodes.filter(|n| last.as_ref().is_none_or(|l| !Arc::ptr_eq(l, n)))
+            if let Some(nodes) = self.cluster.nodes().await
+                && last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &nodes))
             {
-                let wanted = self.wanted(&nodes).await;
+                let wanted = self.nodes_to_poll(&nodes).await;
                 self.sources.send_modify(|sources| {
                     sources.values_mut().for_each(|s| s.is_wanted = false);
                     for (node, is_near) in wanted {
@@ -201,7 +213,8 @@ impl Shared {
                             pollers.spawn(Arc::clone(&self).poll_node(node));
                             Source::default()
                         });
-                        (source.is_wanted, source.is_near) = (true, is_near);
+                        source.is_wanted = true;
+                        source.is_near = is_near;
                     }
                 });
                 last = Some(nodes);
@@ -211,29 +224,32 @@ impl Shared {
         }
     }
 
-    /// The nodes to poll, and whether they are near. Messages come from everywhere. Changes
-    /// come from this region, if it has replicas of the bucket. An alteration of the keyspace
-    /// can change that, so the feed asks again with each new list of nodes.
-    async fn wanted(&self, nodes: &Topology) -> Vec<(NodeId, bool)> {
+    /// Returns the nodes to poll, each with whether it is near. Messages are polled from all
+    /// regions, but changes only from the local one if it has replicas of the bucket. Altering the
+    /// keyspace can change that, so the feed checks again for each new node list.
+    async fn nodes_to_poll(&self, nodes: &Topology) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();
         };
-        let (bucket, action) = (bucket.clone(), BucketAction::Show);
+        let bucket = bucket.clone();
+        let action = BucketAction::Show;
         let show = Request::Bucket(BucketRequest { bucket, action });
         let may_be_elsewhere = match self.cluster.send_request(Header::default(), show).await {
-            Response::Bucket(shown) => shown.regions.is_some_and(|r| !r.contains(&nodes.region)),
+            Response::Bucket(info) => info.regions.is_some_and(|r| !r.contains(&nodes.region)),
             _ => true,
         };
-        let wanted = nodes
+        nodes
             .all
             .iter()
-            .filter(|(_, is_near)| *is_near || may_be_elsewhere);
-        wanted.map(|(node, _)| (*node, true)).collect()
+            .filter(|(_, is_near)| *is_near || may_be_elsewhere)
+            .map(|(node, _)| (*node, true))
+            .collect()
     }
 
     async fn poll_node(self: Arc<Self>, node: NodeId) {
         let mut poll = self.poll.clone();
-        let (mut last, mut failures) = (None, 0);
+        let mut last = None;
+        let mut failures = 0;
         loop {
             let sent_at = Instant::now();
             poll.age_ms = self.began.elapsed().as_millis() as u64;
@@ -245,18 +261,18 @@ impl Shared {
             }
             last = view;
             let is_up = view.is_some();
-            let mut is_over = false;
+            let mut should_stop = false;
             self.sources.send_modify(|sources| {
                 let source = sources.entry(node).or_default();
                 source.is_up = Some(is_up);
                 source.last_seen = is_up.then_some(sent_at).or(source.last_seen);
                 // A node that has left the layout may still have messages.
-                is_over = !source.is_wanted && (!is_up || poll.topic == Topic::Changes);
-                if is_over {
+                should_stop = !source.is_wanted && (!is_up || poll.topic == Topic::Changes);
+                if should_stop {
                     sources.remove(&node);
                 }
             });
-            if is_over {
+            if should_stop {
                 break;
             }
             if let Some(pause) = pause {
@@ -281,8 +297,11 @@ impl Shared {
         let action = NotifyAction::LongPoll(poll.clone());
         let notifications = match self.cluster.call_node_with(header, node, action).await {
             Response::Notifications(notifications) => notifications,
-            // The node keeps no notifications, or will reject again for another reason.
-            Response::Rejected(why) if why != Rejection::NO_NODE => return (None, Some(POLL_WAIT)),
+            // Notifications are disabled on the node, or it would reject an immediate retry for
+            // another reason.
+            Response::Rejected(reason) if reason != Rejection::NO_NODE => {
+                return (None, Some(POLL_WAIT));
+            }
             _ => return (None, Some(RETRY_PAUSE)),
         };
         let version = &self.cluster.layout_version;
@@ -314,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_credential_pays_after_a_failed_poll() {
+    fn the_next_credential_is_charged_after_a_failed_poll() {
         let credentials = FeedCredentials::default();
         assert!(credentials.header(0).principals.is_empty());
         let [first, again, _other] = ["a", "a", "b"].map(|name| credentials.add(name));

@@ -12,17 +12,17 @@
 //! | [`ClusterClient`] | each listener | Finds the nodes, and publishes messages. |
 //! | [`Feed`] | each listener | Polls all nodes. |
 //! | [`Watcher`] | each listener | Decides when to read a key or to list a prefix. |
-//! | [`Cursor`] | each listener | Decides what one client of a watcher gets next. |
+//! | [`Cursor`] | each listener | Decides which event a watcher's client receives next. |
 //! | [`WatchRegistry`] | each listener | Runs one watcher for all clients of the same key or prefix. |
-//! | [`Throttle`] | each listener | Limits the time and the requests of one credential. |
+//! | [`Throttle`] | each listener | Limits the CPU time and concurrent requests of one credential. |
 //!
 //! `BacklogTable`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
-//! Their times are durations since any fixed moment. The other types need a tokio runtime.
+//! Their times are durations since an arbitrary origin. The other types need a tokio runtime.
 //!
-//! *Invariant:* a notification only causes a read. So a watcher that loses notifications is late,
-//! but never wrong.
+//! *Invariant:* a notification only triggers a read, so a watcher that loses notifications may lag
+//! but is never wrong.
 //!
-//! *Invariant:* a failed request changes nothing that a watcher shows. Only a get that has found no
+//! *Invariant:* a failed request never changes a watcher's visible state. Only a get that finds no
 //! value removes a key.
 
 mod backlogs;
@@ -52,7 +52,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A task that ends when this is dropped.
+/// Aborts a spawned task when dropped.
 #[derive(Debug)]
 struct AbortOnDrop(tokio::task::AbortHandle);
 

@@ -1,4 +1,4 @@
-//! Wakes the waiter of a lock. The HTTP gateway and the Rust client both wait here.
+//! Waiting for a contended lock, shared by the HTTP gateway and the Rust client.
 
 use std::time::Duration;
 
@@ -9,15 +9,18 @@ use crate::cursor::Event;
 use crate::watches::Watch;
 
 impl Watch {
-    /// Waits until the client `id` should repeat its request for the lock whose key this watches:
-    /// when its predecessor has left, or after `busy.retry_after_ms`. A lost notification or a
-    /// failed watch only delays the client until then. Returns whether the predecessor has left.
+    /// Waits until client `id` should retry its request for the lock on the watched key: when its
+    /// predecessor has left the queue, or after `busy.retry_after_ms`. A lost notification or a
+    /// failed watch only delays the client until that timeout. Returns whether the predecessor has
+    /// left.
     pub async fn wait_for_lock(&mut self, id: &str, busy: &LockContention) -> bool {
         let advanced = async {
             while let Some(predecessor) = &busy.predecessor
                 && let Ok(event) = self.next().await
             {
-                if record_in(&event).is_some_and(|record| record.has_advanced(id, predecessor)) {
+                if decode_lock_record(&event)
+                    .is_some_and(|record| record.has_advanced(id, predecessor))
+                {
                     return;
                 }
             }
@@ -28,7 +31,7 @@ impl Watch {
     }
 }
 
-fn record_in(event: &Event) -> Option<LockRecord> {
+fn decode_lock_record(event: &Event) -> Option<LockRecord> {
     let Event::Key(_, Some(snapshot)) = event else {
         return None;
     };

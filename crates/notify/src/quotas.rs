@@ -1,4 +1,4 @@
-//! Total limits and per-credential shares for the backlogs of a node. Each topic has its own, so
+//! Total limits and per-credential shares for a node's backlogs. Each topic has separate limits, so
 //! that watches cannot block pub/sub.
 
 use std::collections::BTreeMap;
@@ -50,11 +50,11 @@ pub(crate) struct Account {
     own: Arc<Usage>,
     total: Arc<Usage>,
     has_share: bool,
-    /// Whether the share has prevented a lease.
+    /// Whether the last reservation was denied because the credential's share is exhausted.
     pub(crate) is_exhausted: bool,
 }
 
-/// An amount of a resource. Dropping it releases the amount.
+/// A reserved amount of a resource, released on drop.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     /// The usage of the credential, and the total.
@@ -85,7 +85,7 @@ impl CredentialQuotas {
         }
     }
 
-    /// Forgets the credentials without leases.
+    /// Removes the credentials that hold no reservations.
     pub(crate) fn sweep(&mut self) {
         self.by_credential
             .retain(|_, usage| Arc::strong_count(usage) > 1);
@@ -93,16 +93,18 @@ impl CredentialQuotas {
 }
 
 impl Account {
-    /// Takes an amount, unless that exceeds the share or the total limit.
+    /// Reserves `amount`, unless that would exceed the credential's share or the total limit.
     pub(crate) fn reserve(
         &mut self,
         topic: Topic,
-        of: Resource,
+        resource: Resource,
         amount: usize,
     ) -> Option<Reservation> {
-        let (own, total) = (self.own.count(topic, of), self.total.count(topic, of));
-        self.is_exhausted = self.has_share && own.load(Relaxed) + amount > of.limit() / SHARES;
-        if self.is_exhausted || total.load(Relaxed) + amount > of.limit() {
+        let own = self.own.count(topic, resource);
+        let total = self.total.count(topic, resource);
+        self.is_exhausted =
+            self.has_share && own.load(Relaxed) + amount > resource.limit() / SHARES;
+        if self.is_exhausted || total.load(Relaxed) + amount > resource.limit() {
             return None;
         }
         own.fetch_add(amount, Relaxed);
@@ -110,14 +112,14 @@ impl Account {
         Some(Reservation {
             usages: [Arc::clone(&self.own), Arc::clone(&self.total)],
             topic,
-            resource: of,
+            resource,
             amount,
         })
     }
 }
 
 impl Reservation {
-    /// The size of the items in all backlogs of this lease's credential, in bytes.
+    /// The total size in bytes of the items in all backlogs of the reserving credential.
     pub(crate) fn owner_bytes(&self) -> &AtomicUsize {
         &self.usages[0].bytes
     }

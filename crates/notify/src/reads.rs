@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::{Backoff, KeyContent, KeyResponse, Response};
 
-/// The pauses after failed requests.
+/// The retry backoff for failed requests.
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(25, 1_600);
 
 /// The result of a session read, and the updated session. `None` if the read failed.
-pub(crate) fn found_in_session(response: Response) -> Option<(Option<KeyContent>, Bytes)> {
+pub(crate) fn parse_session_read(response: Response) -> Option<(Option<KeyContent>, Bytes)> {
     let Response::InSession(response) = response else {
         return None;
     };
@@ -22,7 +22,7 @@ pub(crate) fn found_in_session(response: Response) -> Option<(Option<KeyContent>
 }
 
 /// Whether two reads have found the same writes.
-pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
+pub(crate) fn is_same_version(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
     use KeyContent::{Crdt, Values};
     match (one, other) {
         (Some(Values { siblings, .. }), Some(Values { siblings: b, .. })) => siblings == b,
@@ -33,8 +33,8 @@ pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> b
     }
 }
 
-/// When to read a value again because of its earliest expiry time. If that time has passed here but
-/// not on the node, the pauses double.
+/// Returns the delay after which to re-read a value because of its earliest expiry time. If that
+/// time has passed locally but not yet on the node, the delay doubles with each read.
 pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
     let (expiry_ms, read_ms) = match content {
         KeyContent::Values { siblings, .. } => {

@@ -2,7 +2,7 @@
 
 use quorate_protocol::Rejection;
 
-/// The maximum number of keys with the prefix of a watch.
+/// The maximum number of keys that a prefix watch may match.
 pub const WATCH_KEYS_MAX: usize = 10_000;
 
 /// The target of a watch within its bucket.
@@ -10,12 +10,12 @@ pub const WATCH_KEYS_MAX: usize = 10_000;
 pub enum Target {
     /// One key.
     Key(String),
-    /// All keys that begin with this text.
+    /// All keys with this prefix.
     Prefix(String),
 }
 
 impl Target {
-    /// Whether the watch follows this key.
+    /// Whether the watch covers this key.
     #[must_use]
     pub fn contains(&self, key: &str) -> bool {
         match self {
@@ -25,10 +25,10 @@ impl Target {
     }
 }
 
-/// Why a watch has ended. Failures of nodes and links never end it.
+/// The reason why a watch ended. Node and network failures never end a watch.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchError {
-    /// The cluster will never respond to the reads.
+    /// The cluster permanently rejects the watch's reads.
     #[error("{0}")]
     Rejected(Rejection),
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.

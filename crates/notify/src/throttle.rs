@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
-/// The steps of a time slice. They take about a millisecond.
+/// The units of work (steps) per time slice, which amount to about a millisecond.
 const SLICE_STEPS: usize = 256 << 10;
-/// How many requests a throttle lets through at the same time.
+/// The maximum number of concurrent requests per throttle.
 const REQUESTS_MAX: usize = 16;
 
-/// Gives a group of tasks one time slice in each round of the scheduler, however many they are.
-/// A frontend shares its thread with the node.
+/// Limits a group of tasks to one time slice per scheduler round, regardless of the group's size.
+/// This matters because a frontend shares its thread with the node.
 #[derive(Debug)]
 pub struct Throttle {
     /// The steps since the group last yielded.
@@ -41,7 +41,7 @@ impl Throttle {
         self.charge(steps);
     }
 
-    /// Charges steps whose number was not known before the work.
+    /// Charges steps after the fact, for work whose cost was not known in advance.
     pub fn charge(&self, steps: usize) {
         self.steps.fetch_add(steps, Ordering::Relaxed);
     }

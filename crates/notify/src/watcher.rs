@@ -3,13 +3,13 @@
 //!
 //! It makes two kinds of requests:
 //!
-//! - A *read* gets one key in a session. Only reads change what the watcher shows, so it never goes
-//!   back to an older state.
-//! - A *check* gets the key without a session, or lists the prefix. It only flags the keys that
-//!   differ from what the watcher shows. Checks make up for lost notifications.
+//! - A *read* gets one key in a session. Only reads change the watcher's visible state, so that
+//!   state never moves backwards.
+//! - A *check* gets the key without a session, or lists the prefix. It only flags keys that differ
+//!   from the visible state as needing a read. Checks compensate for lost notifications.
 //!
-//! *Invariant:* the flag of a key is cleared before its read begins. So each notification is
-//! followed by a read that begins after it.
+//! *Invariant:* a key's flag is cleared before its read starts, so every notification is followed
+//! by a read that starts after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,26 +23,26 @@ use quorate_protocol::{
 };
 use tokio::sync::OnceCell;
 
-use crate::reads::{BACKOFF, expires_in, found_in_session, is_same};
+use crate::reads::{BACKOFF, expires_in, is_same_version, parse_session_read};
 use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 
-/// The time between two checks of a key, and of a prefix.
+/// The intervals between checks of a key watch and of a prefix watch.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// A session is given up if it has hidden the state of the replicas for this long. The write that
-/// it has seen was lost with its node then, or is unreachable.
+/// A session is discarded once it has masked the replicas' state for this long. By then, the write
+/// that it observed has been lost with its node, or is unreachable.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the session of a deleted key is kept. The replicas have the delete by then.
+/// How long a deleted key's session is kept. By then, the delete has reached the replicas.
 const ABSENT_TIME: Duration = Duration::from_secs(10);
-/// How many reads one watcher has under way.
+/// The maximum number of in-flight reads per watcher.
 const READS_MAX: usize = 16;
-/// The size at which a page of a listing ends, in bytes.
+/// The maximum size of a listing page, in bytes.
 const PAGE_BYTES: u32 = 256 << 10;
-/// How many sessions of clients one read takes over.
+/// The maximum number of client sessions that one read carries.
 const SESSIONS_MAX: usize = 8;
-/// The memory for a key without its name, value and session, in bytes.
+/// The memory overhead per key, excluding its name, value and session, in bytes.
 const KEY_BYTES: usize = 512;
-/// The memory for a read that has no response yet, in bytes.
+/// The memory charged for an in-flight read, in bytes.
 const READ_BYTES: usize = 2048;
 
 /// One state of a key. All clients of a watcher share it.
@@ -50,18 +50,18 @@ const READ_BYTES: usize = 2048;
 pub struct Snapshot {
     /// The key's contents.
     pub content: KeyContent,
-    /// The content in the format of the frontend. The first client encodes it for all others.
+    /// The content in the frontend's wire format, encoded once by the first client that needs it.
     pub encoded: OnceCell<Bytes>,
 }
 
-/// From when on the watcher may lack changes of a key.
+/// The time since which the watcher may have missed changes to a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Staleness {
     Unbounded,
     Since(Duration),
 }
 
-/// Says to which request a response belongs.
+/// Identifies the request to which a response belongs.
 #[derive(Debug)]
 pub struct RequestToken {
     /// `None` for the request of a check.
@@ -73,7 +73,7 @@ struct PendingRead {
     key: Arc<str>,
     /// The flag that the read has cleared.
     flag: Option<Staleness>,
-    /// How many sessions it has sent.
+    /// The number of sessions sent with the read.
     sessions: usize,
 }
 
@@ -81,54 +81,54 @@ struct PendingRead {
 pub(crate) struct KeyState {
     /// The visible value. `None` if the key has no value.
     pub(crate) content: Option<Arc<Snapshot>>,
-    /// The number of its latest change. 0 if it never had a value.
+    /// The version of the key's latest change. 0 if it never had a value.
     pub(crate) version: u64,
     /// The writes observed by the watcher and its clients.
     sessions: Vec<Bytes>,
     /// Set if the key has to be read.
     flag: Option<Staleness>,
     is_being_read: bool,
-    /// Its entry in [`Watcher::timers`]. Then the key is read, or forgotten if it has no value and
-    /// nothing calls for a read.
+    /// The key's deadline in [`Watcher::timers`]. When it expires, the key is read, or forgotten if
+    /// it has no value and needs no read.
     timer: Option<Duration>,
-    /// Since when the replicas differ from the session.
+    /// The time since which the replicas have differed from the session.
     differs_since: Option<Duration>,
     failures: u32,
-    /// Its part of [`Watcher::bytes`].
+    /// The key's share of [`Watcher::bytes`].
     bytes: usize,
 }
 
-/// A check that is under way.
+/// A check in progress.
 #[derive(Debug)]
 struct ResyncScan {
     began: Duration,
-    /// The last key of the pages so far.
+    /// The last key listed so far.
     after: Option<String>,
-    /// How many keys these pages had.
+    /// The number of keys listed so far.
     listed: usize,
-    /// When to ask for the next page. `None` while a request is under way.
+    /// When to request the next page. `None` while a request is in flight.
     page_at: Option<Duration>,
     failures: u32,
 }
 
-/// Follows one key or prefix.
+/// Tracks the state of one key or prefix.
 ///
-/// After each input, and at [`Watcher::wake_at`], the driver sends all requests of
-/// [`Watcher::next_request`]. Each of them must get a response, if only a timeout.
+/// After each input, and at [`Watcher::wake_at`], the driver sends every request that
+/// [`Watcher::next_request`] returns. Each request must get a response, even if that is a timeout.
 #[derive(Debug)]
 pub struct Watcher {
     bucket: String,
     pub(crate) target: Target,
     pub(crate) keys: BTreeMap<Arc<str>, KeyState>,
-    /// The keys by their versions.
+    /// The keys, indexed by the version of their latest change.
     pub(crate) changes: BTreeMap<u64, Arc<str>>,
-    /// The number of the latest change.
+    /// The version of the latest change.
     pub(crate) version: u64,
-    /// The latest version of all deleted keys that were removed from `keys`.
+    /// The highest version of any deleted key that was removed from `keys`.
     pub(crate) forgotten: u64,
     /// When to read or forget each key.
     timers: BTreeSet<(Duration, Arc<str>)>,
-    /// The number of flags for each time. A flag counts until its read has ended.
+    /// The number of flagged keys per staleness. A flag is counted until its read completes.
     flags: BTreeMap<Staleness, usize>,
     reads: usize,
     /// The number of keys with a value.
@@ -138,12 +138,12 @@ pub struct Watcher {
     check_at: Duration,
     /// When the last complete check began.
     checked: Staleness,
-    /// The time of the latest gap that no check has made up for.
+    /// The time of the latest notification gap that no check has covered yet.
     gap: Option<Duration>,
 }
 
 impl Watcher {
-    /// Creates a watcher that knows nothing yet.
+    /// Creates an empty watcher.
     #[must_use]
     pub fn new(bucket: String, target: Target) -> Watcher {
         Watcher {
@@ -165,36 +165,36 @@ impl Watcher {
         }
     }
 
-    /// A node has reported a change of this key.
+    /// Handles a node's notification that `key` has changed.
     pub fn notify(&mut self, now: Duration, key: &str) {
         if !self.target.contains(key) {
             return;
         }
         if self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
-            self.flag(key, Staleness::Since(now), now);
+            self.flag_for_read(key, Staleness::Since(now), now);
         } else {
-            // The reads do not keep up with new keys.
+            // Reads cannot keep up with the new keys, so fall back to a check.
             self.on_gap(now);
         }
     }
 
-    /// Notifications were lost.
+    /// Handles lost notifications by scheduling a check.
     pub fn on_gap(&mut self, now: Duration) {
         self.gap = Some(now);
         self.check_soon(now);
     }
 
-    /// Begins a check, after the one under way.
+    /// Schedules a check for now, or for when the current one completes.
     pub fn check_soon(&mut self, now: Duration) {
         self.check_at = self.check_at.min(now);
     }
 
-    /// Takes over what a client has seen of a key. A node must have accepted the session.
+    /// Adopts a client's session for a key. A node must already have accepted the session.
     pub fn resume(&mut self, now: Duration, key: &str, session: Bytes) {
         if self.target.contains(key) {
-            self.flag(key, self.checked, now);
-            self.key(key).differs_since = None;
-            let sessions = &mut self.key(key).sessions;
+            self.flag_for_read(key, self.checked, now);
+            self.key_state_mut(key).differs_since = None;
+            let sessions = &mut self.key_state_mut(key).sessions;
             if sessions.len() < SESSIONS_MAX && !sessions.contains(&session) {
                 sessions.push(session);
             }
@@ -207,29 +207,34 @@ impl Watcher {
         Some(&self.keys.get(key)?.content.as_ref()?.content)
     }
 
-    /// All keys that have a value, in their order.
+    /// Iterates over all keys that have a value, in key order.
     pub fn values(&self) -> impl Iterator<Item = (&Arc<str>, &KeyContent)> {
-        let keys = self.keys.iter();
-        keys.filter_map(|(name, key)| Some((name, &key.content.as_ref()?.content)))
+        self.keys
+            .iter()
+            .filter_map(|(name, key)| Some((name, &key.content.as_ref()?.content)))
     }
 
-    /// The observed state of recently changed keys, most recent first.
+    /// Iterates over the sessions of recently changed keys, most recent first.
     pub fn sessions(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        let names = self.changes.values().rev();
-        names.filter_map(|name| Some((&**name, self.keys.get(name)?.sessions.first()?)))
+        self.changes
+            .values()
+            .rev()
+            .filter_map(|name| Some((&**name, self.keys.get(name)?.sessions.first()?)))
     }
 
-    /// The watcher shows all changes before this time. `None` before it has the first values.
-    /// `last_message_at` is the time up to which all nodes have sent their notifications, if that
-    /// is known.
+    /// Returns the time before which all changes are reflected in the watcher, or `None` until it
+    /// has its initial values. `last_message_at` is the time up to which all nodes have sent their
+    /// notifications, if known.
     #[must_use]
     pub fn current_at(&self, last_message_at: Option<Duration>) -> Option<Duration> {
         let oldest_flag = self.flags.keys().next().copied();
         let Staleness::Since(checked) = self.checked else {
             return None;
         };
-        let last_message_at = last_message_at.filter(|_| self.gap.is_none());
-        let known = last_message_at.map_or(checked, |last_message_at| last_message_at.max(checked));
+        let known = match last_message_at {
+            Some(last_message_at) if self.gap.is_none() => last_message_at.max(checked),
+            _ => checked,
+        };
         match oldest_flag {
             None => Some(known),
             Some(Staleness::Since(since)) => Some(known.min(since)),
@@ -237,19 +242,26 @@ impl Watcher {
         }
     }
 
-    /// The memory for the keys, values and reads, in bytes. A key counts before it is read.
+    /// Returns the memory used by keys, values and in-flight reads, in bytes. This includes keys
+    /// that have not been read yet.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes + self.reads * READ_BYTES
     }
 
-    /// When [`Watcher::next_request`] has work, if no input comes before.
+    /// Returns when [`Watcher::next_request`] will next have work, barring further input.
     #[must_use]
     pub fn wake_at(&self) -> Option<Duration> {
-        let check = self.check.as_ref();
-        let check = check.map_or(Some(self.check_at), |check| check.page_at);
-        let timer = self.timers.first().filter(|_| self.reads < READS_MAX);
-        check.into_iter().chain(timer.map(|(at, _)| *at)).min()
+        let check_at = match &self.check {
+            Some(check) => check.page_at,
+            None => Some(self.check_at),
+        };
+        let read_at = if self.reads < READS_MAX {
+            self.timers.first().map(|(at, _)| *at)
+        } else {
+            None
+        };
+        check_at.into_iter().chain(read_at).min()
     }
 
     /// The next request that is due.
@@ -258,13 +270,16 @@ impl Watcher {
             && let Some((_, name)) = self.timers.first().filter(|(at, _)| *at <= now).cloned()
         {
             self.set_timer(&name, None);
-            let key = self.key(&name);
+            let key = self.key_state_mut(&name);
             if key.content.is_none() && key.flag.is_none() && key.differs_since.is_none() {
                 self.forget(&name);
                 continue;
             }
-            let is_given_up = |since: &mut Duration| now >= *since + SESSION_TIMEOUT;
-            if key.differs_since.take_if(is_given_up).is_some() {
+            if key
+                .differs_since
+                .is_some_and(|since| now >= since + SESSION_TIMEOUT)
+            {
+                key.differs_since = None;
                 key.sessions.clear();
             }
             key.is_being_read = true;
@@ -281,15 +296,15 @@ impl Watcher {
             return Some((
                 RequestToken { read: Some(read) },
                 header,
-                self.get_of(&name),
+                self.get_request(&name),
             ));
         }
         let request = self.next_page(now)?;
         Some((RequestToken { read: None }, Header::default(), request))
     }
 
-    /// Takes the response to a request. `clock_ms` is the time of day, in milliseconds since the
-    /// Unix epoch.
+    /// Handles the response to a request. `clock_ms` is the wall-clock time, in milliseconds since
+    /// the Unix epoch.
     ///
     /// # Errors
     /// If the watch has ended.
@@ -297,7 +312,7 @@ impl Watcher {
         &mut self,
         now: Duration,
         clock_ms: u64,
-        ticket: RequestToken,
+        token: RequestToken,
         response: Response,
     ) -> Result<(), WatchError> {
         use Rejection::{InvalidArgument, Malformed, NoReplicas, PermissionDenied, TooLarge};
@@ -311,11 +326,11 @@ impl Watcher {
         {
             return Err(WatchError::Rejected(rejection));
         }
-        match ticket.read {
+        match token.read {
             Some(read) => self.on_read(now, clock_ms, &read, response),
             None => self.on_page(now, response),
         }
-        // Only a listing ends the watch, because some of the present keys may be deleted already.
+        // Only a listing can end the watch, because some cached keys may already be deleted.
         if self.present > WATCH_KEYS_MAX && self.check.is_none() {
             self.check_soon(now);
         }
@@ -333,26 +348,26 @@ impl Watcher {
     fn on_read(&mut self, now: Duration, clock_ms: u64, read: &PendingRead, response: Response) {
         let name = &*read.key;
         self.reads -= 1;
-        self.count_flag(read.flag, -1);
-        let key = self.key(name);
+        self.adjust_flag_count(read.flag, -1);
+        let key = self.key_state_mut(name);
         key.is_being_read = false;
         if let Response::Rejected(Rejection::SessionNotSatisfied | Rejection::BadContext(_)) =
             response
         {
             key.differs_since.get_or_insert(now);
         }
-        let Some((content, session)) = found_in_session(response) else {
+        let Some((content, session)) = parse_session_read(response) else {
             let retry_at = now + BACKOFF.next(&mut key.failures);
-            return self.flag(name, read.flag.unwrap_or(Staleness::Since(now)), retry_at);
+            return self.flag_for_read(name, read.flag.unwrap_or(Staleness::Since(now)), retry_at);
         };
         key.failures = 0;
         key.sessions.splice(..read.sessions, [session]);
         let expires_in = content.as_ref().and_then(|c| expires_in(c, clock_ms));
-        if !is_same(self.get(name), content.as_ref()) {
-            self.show(&read.key, content);
+        if !is_same_version(self.get(name), content.as_ref()) {
+            self.set_visible_state(&read.key, content);
         }
         let is_prefix = matches!(self.target, Target::Prefix(_));
-        let key = self.key(name);
+        let key = self.key_state_mut(name);
         let timers = [
             key.flag.map(|_| now),
             key.differs_since.map(|since| since + SESSION_TIMEOUT),
@@ -365,18 +380,18 @@ impl Watcher {
             + key
                 .content
                 .as_ref()
-                .map_or(0, |shown| shown.content.bytes());
+                .map_or(0, |snapshot| snapshot.content.bytes());
         let before = std::mem::replace(&mut key.bytes, bytes);
         self.bytes = self.bytes + bytes - before;
         self.set_timer(name, timers.into_iter().flatten().min());
     }
 
-    /// Shows another state of a key.
-    fn show(&mut self, name: &Arc<str>, content: Option<KeyContent>) {
+    /// Makes a key's new state visible to clients.
+    fn set_visible_state(&mut self, name: &Arc<str>, content: Option<KeyContent>) {
         self.version += 1;
         self.present += usize::from(content.is_some());
         let version = self.version;
-        let key = self.key(name);
+        let key = self.key_state_mut(name);
         key.differs_since = None;
         let encoded = OnceCell::new();
         let snapshot = content.map(|content| Arc::new(Snapshot { content, encoded }));
@@ -414,7 +429,7 @@ impl Watcher {
         let check = self.check.as_mut()?;
         check.page_at.take_if(|at| *at <= now)?;
         Some(match &self.target {
-            Target::Key(key) => self.get_of(key),
+            Target::Key(key) => self.get_request(key),
             Target::Prefix(prefix) => Request::List(ListRequest {
                 bucket: self.bucket.clone(),
                 prefix: prefix.clone(),
@@ -446,20 +461,26 @@ impl Watcher {
                 return;
             }
         };
-        let from = check.after.as_deref();
-        let from = from.map_or(Bound::Unbounded, Bound::Excluded);
-        let known = self.keys.range::<str, _>((from, Bound::Unbounded));
-        let known = known.map(|(name, _)| name.to_string());
-        let known = known.take_while(|name| next.as_ref().is_none_or(|last| name <= last));
+        let from = check
+            .after
+            .as_deref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        let known = self
+            .keys
+            .range::<str, _>((from, Bound::Unbounded))
+            .map(|(name, _)| name.to_string())
+            .take_while(|name| next.as_ref().is_none_or(|last| name <= last));
         for name in known.chain(page.keys().cloned()).collect::<BTreeSet<_>>() {
-            if !is_same(self.get(&name), page.get(&name)) {
-                self.flag(&name, self.checked, now);
-                self.key(&name).differs_since.get_or_insert(now);
+            if !is_same_version(self.get(&name), page.get(&name)) {
+                self.flag_for_read(&name, self.checked, now);
+                self.key_state_mut(&name).differs_since.get_or_insert(now);
             }
         }
         check.listed += page.len();
         if next.is_some() || check.listed > WATCH_KEYS_MAX {
-            (check.after, check.page_at, check.failures) = (next, Some(now), 0);
+            check.after = next;
+            check.page_at = Some(now);
+            check.failures = 0;
             self.check = Some(check);
         } else {
             self.checked = Staleness::Since(check.began);
@@ -467,38 +488,40 @@ impl Watcher {
         }
     }
 
-    fn get_of(&self, key: &str) -> Request {
+    fn get_request(&self, key: &str) -> Request {
         Request::Get(Get::new(&self.bucket, key, Options::default()))
     }
 
-    /// The state of a key that was flagged before.
-    fn key(&mut self, name: &str) -> &mut KeyState {
+    /// Returns the state of a key, which must have been flagged earlier.
+    fn key_state_mut(&mut self, name: &str) -> &mut KeyState {
         let key = self.keys.get_mut(name);
         key.expect("a key stays while it has a flag, a timer or a read")
     }
 
-    /// Makes sure that a read of the key begins at this time, or after the read under way.
-    fn flag(&mut self, name: &str, since: Staleness, read_at: Duration) {
+    /// Flags a key as stale, and schedules a read at `read_at`, or after the read in flight.
+    fn flag_for_read(&mut self, name: &str, since: Staleness, read_at: Duration) {
         if !self.keys.contains_key(name) {
             let key = self.keys.entry(name.into()).or_default();
             key.bytes = KEY_BYTES + name.len();
             self.bytes += key.bytes;
         }
-        let key = self.key(name);
+        let key = self.key_state_mut(name);
         let before = key.flag;
         key.flag = Some(before.map_or(since, |before| before.min(since)));
-        let (flag, timer, is_being_read) = (key.flag, key.timer, key.is_being_read);
-        self.count_flag(flag, 1);
-        self.count_flag(before, -1);
+        let flag = key.flag;
+        let timer = key.timer;
+        let is_being_read = key.is_being_read;
+        self.adjust_flag_count(flag, 1);
+        self.adjust_flag_count(before, -1);
         if !is_being_read && timer.is_none_or(|at| read_at < at) {
             self.set_timer(name, Some(read_at));
         }
     }
 
-    fn count_flag(&mut self, flag: Option<Staleness>, more: isize) {
+    fn adjust_flag_count(&mut self, flag: Option<Staleness>, delta: isize) {
         if let Some(since) = flag {
             let count = self.flags.entry(since).or_default();
-            *count = count.saturating_add_signed(more);
+            *count = count.saturating_add_signed(delta);
             if *count == 0 {
                 self.flags.remove(&since);
             }
@@ -506,7 +529,7 @@ impl Watcher {
     }
 
     fn set_timer(&mut self, name: &str, at: Option<Duration>) {
-        let before = std::mem::replace(&mut self.key(name).timer, at);
+        let before = std::mem::replace(&mut self.key_state_mut(name).timer, at);
         if let Some((name, _)) = self.keys.get_key_value(name) {
             if let Some(before) = before {
                 self.timers.remove(&(before, Arc::clone(name)));

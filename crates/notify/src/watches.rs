@@ -18,26 +18,27 @@ use crate::backlogs::{POLL_WAIT, POLL_WAIT_MAX};
 use crate::cluster::ClusterClient;
 use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, FeedCredentials, FeedEvent};
-use crate::reads::{BACKOFF, found_in_session};
+use crate::reads::{BACKOFF, parse_session_read};
 use crate::target::{Target, WatchError};
 use crate::throttle::Throttle;
 use crate::watcher::{SESSION_TIMEOUT, Watcher};
 use crate::{AbortOnDrop, lock};
 
-/// How many requests the watchers of a listener have under way. After a gap, all of them want to
-/// read.
+/// The maximum number of in-flight requests across a listener's watchers. After a gap, they all
+/// want to read at once.
 const REQUESTS_MAX: usize = 64;
-/// The memory for a watch, in bytes.
+/// The memory overhead per watch, in bytes.
 const WATCH_BYTES: usize = 2048;
-/// The steps for a notification of one watcher, with the read that it begins.
+/// The [`Throttle`] cost of notifying one watcher, including the read that this triggers.
 const NOTIFY_STEPS: usize = 4096;
-/// The steps for looking up one prefix of a changed key.
+/// The [`Throttle`] cost of looking up one prefix of a changed key.
 const LOOKUP_STEPS: usize = 64;
 
 /// A client's resource limits. Each value reserves part of the client's memory until it is dropped.
 /// The default is unlimited.
 pub trait Budget: Debug + Send + Sync {
-    /// Sets the size of the part, in bytes. Returns false if the budget does not allow it.
+    /// Resizes this reservation to the given number of bytes. Returns false if that exceeds the
+    /// budget.
     fn resize(&mut self, _bytes: usize) -> bool {
         true
     }
@@ -67,13 +68,13 @@ impl Budget for () {}
 #[derive(Debug)]
 pub struct WatchRegistry {
     reader: Arc<Reader>,
-    /// Lock order: this lock comes before that of a watcher.
+    /// Lock order: acquire this lock before a watcher's lock.
     buckets: Mutex<BTreeMap<String, Bucket>>,
     next_client: AtomicU64,
     poll_wait: Duration,
 }
 
-/// Sends the requests of all watchers, and has their clock.
+/// Sends the requests of all watchers, and provides their clock.
 #[derive(Debug)]
 struct Reader {
     cluster: Arc<ClusterClient>,
@@ -101,13 +102,13 @@ struct WatcherHandle {
 #[derive(Debug)]
 struct Shared {
     watcher: Mutex<Watcher>,
-    /// A part of the budget of each client, by its number. The first one pays for the values.
+    /// A memory reservation per client, by client id. The oldest client is charged for the values.
     credentials: Mutex<BTreeMap<u64, Box<dyn Budget>>>,
-    /// Only one request of a watcher waits for a permit. So watchers get permits in turn.
+    /// Lets only one request per watcher wait for a permit, so that watchers take turns.
     gate: tokio::sync::Mutex<()>,
     /// Wakes the task after an input.
     has_input: Notify,
-    /// Wakes the clients. It has the error once the watcher has ended.
+    /// Wakes the clients. Holds the error once the watcher has ended.
     progress: watch::Sender<Option<WatchError>>,
 }
 
@@ -116,9 +117,9 @@ impl Reader {
         self.origin.elapsed()
     }
 
-    /// Reads a key in the session of a client, and returns the session afterwards. `None` if the
-    /// session is not valid.
-    async fn confirm(&self, bucket: &str, key: &str, session: Bytes) -> Option<Bytes> {
+    /// Validates a client's session by reading a key in it. Returns the updated session, or `None`
+    /// if the session is invalid.
+    async fn validate_session(&self, bucket: &str, key: &str, session: Bytes) -> Option<Bytes> {
         let header = Header {
             session: Some(vec![session]),
             ..Header::default()
@@ -127,12 +128,13 @@ impl Reader {
         loop {
             let get = Request::Get(Get::new(bucket, key, Options::default()));
             match self.cluster.send_request(header.clone(), get).await {
-                Response::Rejected(why)
-                    if why != Rejection::SessionNotSatisfied && !why.may_succeed_elsewhere() =>
+                Response::Rejected(rejection)
+                    if rejection != Rejection::SessionNotSatisfied
+                        && !rejection.may_succeed_elsewhere() =>
                 {
                     return None;
                 }
-                response @ Response::InSession(_) => return Some(found_in_session(response)?.1),
+                response @ Response::InSession(_) => return Some(parse_session_read(response)?.1),
                 _ => sleep(BACKOFF.next(&mut failures)).await,
             }
         }
@@ -140,8 +142,8 @@ impl Reader {
 }
 
 impl Bucket {
-    /// The map that has the watcher of this target, and its key in the map.
-    fn place_of<'a>(
+    /// Returns the map that holds the target's watcher, and the watcher's key in that map.
+    fn watcher_map_for<'a>(
         &mut self,
         target: &'a Target,
     ) -> (&mut BTreeMap<String, WatcherHandle>, &'a str) {
@@ -151,27 +153,32 @@ impl Bucket {
         }
     }
 
-    /// The watchers of a key. `None` stands for all keys.
+    /// Returns the watchers that cover `key`, or all watchers if it is `None`.
     fn watchers_of(&self, key: Option<&str>) -> Vec<Arc<Shared>> {
-        let shared = |running: &WatcherHandle| Arc::clone(&running.shared);
-        let Some(key) = key else {
-            let all = self.keys.values().chain(self.prefixes.values());
-            return all.map(shared).collect();
+        let handles: Vec<&WatcherHandle> = match key {
+            None => self.keys.values().chain(self.prefixes.values()).collect(),
+            Some(key) if self.prefixes.is_empty() => self.keys.get(key).into_iter().collect(),
+            Some(key) => (0..=key.len())
+                .filter_map(|length| self.prefixes.get(key.get(..length)?))
+                .chain(self.keys.get(key))
+                .collect(),
         };
-        let lengths = (0..=key.len()).take_while(|_| !self.prefixes.is_empty());
-        let prefixes = lengths.filter_map(|length| self.prefixes.get(key.get(..length)?));
-        prefixes.chain(self.keys.get(key)).map(shared).collect()
+        handles
+            .into_iter()
+            .map(|handle| Arc::clone(&handle.shared))
+            .collect()
     }
 }
 
 impl Shared {
-    fn input<T>(&self, input: impl FnOnce(&mut Watcher) -> T) -> T {
+    /// Applies an input to the watcher and wakes its task.
+    fn apply_input<T>(&self, input: impl FnOnce(&mut Watcher) -> T) -> T {
         let result = input(&mut lock(&self.watcher));
         self.has_input.notify_one();
         result
     }
 
-    /// The watcher, unless the watch of this client has ended.
+    /// Locks the watcher, unless this client's watch has ended.
     fn watcher_for(&self, client: u64) -> Result<MutexGuard<'_, Watcher>, WatchError> {
         let watcher = lock(&self.watcher);
         match self.progress.borrow().clone() {
@@ -181,8 +188,8 @@ impl Shared {
         }
     }
 
-    /// Charges the values to the first client whose budget allows it. Ends the watches of the
-    /// clients before it.
+    /// Charges the values to the oldest client whose budget allows it, and ends the watches of any
+    /// older clients.
     fn charge(&self, bytes: usize) -> Result<(), WatchError> {
         let mut credentials = lock(&self.credentials);
         loop {
@@ -195,8 +202,9 @@ impl Shared {
         }
     }
 
-    /// Charges a request to the newest client that may send it, because each new client causes a
-    /// check. Prefers a client that need not wait. Returns its number and its throttle.
+    /// Charges a request to the newest client whose budget admits it, because each new client
+    /// triggers a check. Prefers clients whose throttle is not busy. Returns the client's id and
+    /// throttle.
     fn admit(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
         let credentials = lock(&self.credentials);
         let (client, budget) = [false, true].into_iter().find_map(|is_busy| {
@@ -235,10 +243,11 @@ impl Shared {
         loop {
             let wake_at = {
                 let mut watcher = lock(&self.watcher);
-                while let Some((ticket, header, request)) = watcher.next_request(reader.now()) {
-                    let (own, reader) = (Arc::clone(self), Arc::clone(reader));
+                while let Some((token, header, request)) = watcher.next_request(reader.now()) {
+                    let shared = Arc::clone(self);
+                    let reader = Arc::clone(reader);
                     requests.spawn(async move {
-                        (ticket, own.send_request(&reader, header, request).await)
+                        (token, shared.send_request(&reader, header, request).await)
                     });
                 }
                 // An error aborts the new requests before they are sent.
@@ -246,7 +255,7 @@ impl Shared {
                 watcher.wake_at().map(|at| reader.origin + at)
             };
             let timer = sleep_until(wake_at.unwrap_or(reader.origin));
-            let (ticket, response) = tokio::select! {
+            let (token, response) = tokio::select! {
                 Some(Ok(responded)) = requests.join_next() => responded,
                 () = self.has_input.notified() => continue,
                 () = timer, if wake_at.is_some() => continue,
@@ -255,7 +264,7 @@ impl Shared {
             let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);
             let mut watcher = lock(&self.watcher);
             let before = (watcher.version, watcher.current_at(None));
-            watcher.on_response(reader.now(), clock_ms, ticket, response)?;
+            watcher.on_response(reader.now(), clock_ms, token, response)?;
             if before != (watcher.version, watcher.current_at(None)) {
                 self.progress.send_replace(None);
             }
@@ -264,7 +273,7 @@ impl Shared {
 }
 
 impl WatchRegistry {
-    /// Creates the watches of a listener. They do nothing until the first call of
+    /// Creates a listener's watch registry, which is idle until the first call to
     /// [`WatchRegistry::watch`].
     #[must_use]
     pub fn new(cluster: Arc<ClusterClient>) -> Arc<WatchRegistry> {
@@ -292,10 +301,11 @@ impl WatchRegistry {
         })
     }
 
-    /// Begins a watch. The caller has checked that its client may read the bucket.
+    /// Starts a watch. The caller must have checked that the client may read the bucket.
     ///
-    /// `budget` returns a new part of the client's budget. Of all clients of a key or prefix, the
-    /// oldest one pays for the values, and the newest one within its rates pays for each request.
+    /// `budget` creates a new reservation in the client's budget. Among the clients of a key or
+    /// prefix, the oldest is charged for the values, and the newest that is within its rate limits
+    /// is charged for each request.
     pub fn watch<B: Budget + 'static>(
         self: &Arc<Self>,
         bucket: &str,
@@ -303,12 +313,14 @@ impl WatchRegistry {
         budget: impl Fn() -> B,
     ) -> Watch {
         let mut watch = self.watch_cached(bucket, target, budget);
-        watch.cursor = watch.shared.input(|w| Cursor::new(w, self.reader.now()));
+        watch.cursor = watch
+            .shared
+            .apply_input(|w| Cursor::new(w, self.reader.now()));
         watch
     }
 
-    /// Like [`WatchRegistry::watch`], but causes no read if the target is watched already. The
-    /// first values may then be stale.
+    /// Like [`WatchRegistry::watch`], but triggers no read if the target is already watched. The
+    /// initial values may then be stale.
     pub fn watch_cached<B: Budget + 'static>(
         self: &Arc<Self>,
         bucket: &str,
@@ -316,10 +328,12 @@ impl WatchRegistry {
         budget: impl Fn() -> B,
     ) -> Watch {
         let mut buckets = lock(&self.buckets);
-        // A new feed must have its charged credential before its first poll.
+        // Register the credential first, so that a new feed can charge its first poll to it.
         let memory = Box::new(budget());
-        let feed_payers = buckets.get(bucket).map(|b| Arc::clone(&b.feed_payers));
-        let feed_payers = feed_payers.unwrap_or_default();
+        let feed_payers = buckets
+            .get(bucket)
+            .map(|b| Arc::clone(&b.feed_payers))
+            .unwrap_or_default();
         let _feed_payer = memory.credential().map(|name| feed_payers.add(&name));
         let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
             let cluster = Arc::clone(&self.reader.cluster);
@@ -335,20 +349,26 @@ impl WatchRegistry {
                 feed_payers,
                 keys: BTreeMap::new(),
                 prefixes: BTreeMap::new(),
-                _task: AbortOnDrop::spawn(Arc::clone(self).forward(bucket.to_owned(), reports)),
+                _task: AbortOnDrop::spawn(
+                    Arc::clone(self).dispatch_feed_events(bucket.to_owned(), reports),
+                ),
             }
         });
-        let (running, name) = watched.place_of(&target);
-        let has_ended = |old: &WatcherHandle| old.shared.progress.borrow().is_some();
-        if running.get(name).is_some_and(has_ended) {
+        let (running, name) = watched.watcher_map_for(&target);
+        if running
+            .get(name)
+            .is_some_and(|old| old.shared.progress.borrow().is_some())
+        {
             running.remove(name);
         }
         let client = self.next_client.fetch_add(1, Ordering::Relaxed);
-        let boxed = || Box::new(budget()) as Box<dyn Budget>;
+        let new_budget = || Box::new(budget()) as Box<dyn Budget>;
         let running = running
             .entry(name.to_owned())
-            .and_modify(|running| lock(&running.shared.credentials).extend([(client, boxed())]))
-            .or_insert_with(|| self.start(bucket, &target, client, boxed()));
+            .and_modify(|running| {
+                lock(&running.shared.credentials).extend([(client, new_budget())])
+            })
+            .or_insert_with(|| self.start(bucket, &target, client, new_budget()));
         let shared = Arc::clone(&running.shared);
         Watch {
             watches: Arc::clone(self),
@@ -371,7 +391,8 @@ impl WatchRegistry {
         client: u64,
         budget: Box<dyn Budget>,
     ) -> WatcherHandle {
-        let (bucket, target) = (bucket.to_owned(), target.clone());
+        let bucket = bucket.to_owned();
+        let target = target.clone();
         let shared = Arc::new(Shared {
             watcher: Mutex::new(Watcher::new(bucket.clone(), target.clone())),
             credentials: Mutex::new([(client, budget)].into()),
@@ -379,17 +400,23 @@ impl WatchRegistry {
             has_input: Notify::new(),
             progress: watch::Sender::new(None),
         });
-        let (own, reader) = (Arc::clone(&shared), Arc::clone(&self.reader));
+        let task_shared = Arc::clone(&shared);
+        let reader = Arc::clone(&self.reader);
         let _task = AbortOnDrop::spawn(async move {
-            let Err(error) = own.run(&reader).await;
-            own.progress.send_replace(Some(error));
+            let Err(error) = task_shared.run(&reader).await;
+            task_shared.progress.send_replace(Some(error));
             // A client that does not read must not keep the values in memory.
-            *lock(&own.watcher) = Watcher::new(bucket, target);
+            *lock(&task_shared.watcher) = Watcher::new(bucket, target);
         });
         WatcherHandle { shared, _task }
     }
 
-    async fn forward(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<FeedEvent>) {
+    /// Dispatches a bucket's feed events to its watchers.
+    async fn dispatch_feed_events(
+        self: Arc<Self>,
+        bucket: String,
+        mut reports: mpsc::Receiver<FeedEvent>,
+    ) {
         let throttle = Throttle::default();
         while let Some(report) = reports.recv().await {
             let keys: Vec<Option<&str>> = match &report {
@@ -407,12 +434,12 @@ impl WatchRegistry {
                 let watchers = lock(&self.buckets).get(&bucket).map(|b| b.watchers_of(key));
                 for shared in watchers.unwrap_or_default() {
                     throttle.admit(NOTIFY_STEPS).await;
-                    // No client pays for a watcher that has ended.
+                    // Skip watchers that have ended, because no client is charged for them.
                     if shared.progress.borrow().is_some() {
                         continue;
                     }
                     let now = self.reader.now();
-                    shared.input(|watcher| match (key, &report) {
+                    shared.apply_input(|watcher| match (key, &report) {
                         (Some(key), _) => watcher.notify(now, key),
                         (None, FeedEvent::Gap(_)) => watcher.on_gap(now),
                         (None, _) => watcher.check_soon(now),
@@ -453,7 +480,7 @@ impl Watch {
         }
     }
 
-    /// The next event, if there is one now.
+    /// Returns the next event, if one is available without waiting.
     ///
     /// # Errors
     /// If the watch has ended.
@@ -463,7 +490,7 @@ impl Watch {
         Ok(self.cursor.next(&watcher))
     }
 
-    /// Takes the memory for the watch itself. Each request for an event does this, too.
+    /// Reserves the memory for the watch itself. Every request for an event also does this.
     ///
     /// # Errors
     /// If the budget does not allow it.
@@ -478,15 +505,16 @@ impl Watch {
         lock(&self.shared.credentials).len() > 1
     }
 
-    /// Looks at the present values.
+    /// Calls `f` with the watcher, to read its current values.
     ///
     /// # Errors
     /// If the watch has ended.
-    pub fn inspect<T>(&self, look: impl FnOnce(&Watcher) -> T) -> Result<T, WatchError> {
-        Ok(look(&*self.shared.watcher_for(self.client)?))
+    pub fn inspect<T>(&self, f: impl FnOnce(&Watcher) -> T) -> Result<T, WatchError> {
+        Ok(f(&*self.shared.watcher_for(self.client)?))
     }
 
-    /// How old the values of [`Watch::inspect`] may be. `None` before the first ones.
+    /// Returns the maximum staleness of the values from [`Watch::inspect`], or `None` until the
+    /// initial values have arrived.
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let reader = &self.watches.reader;
@@ -498,22 +526,25 @@ impl Watch {
         Some(reader.now().saturating_sub(current_at))
     }
 
-    /// Begins the watch again, with the [`Watcher::sessions`] of another listener. It then shows no
-    /// older state of these keys. It ignores sessions that no node accepts within five seconds.
+    /// Restarts the watch with the [`Watcher::sessions`] of another listener, so that it never
+    /// reports an older state of those keys. Ignores sessions that no node accepts within five
+    /// seconds.
     pub async fn resume(&mut self, sessions: Vec<(String, Bytes)>) {
         let reader = &self.watches.reader;
-        // The client reads first. Otherwise a bad session would stall the other clients, too.
+        // Validate each session here first, so that a bad one cannot stall the other clients.
         let confirm_all = async {
             for (key, session) in sessions {
                 if self.target.contains(&key)
-                    && let Some(session) = reader.confirm(&self.bucket, &key, session).await
+                    && let Some(session) =
+                        reader.validate_session(&self.bucket, &key, session).await
                 {
-                    self.shared.input(|w| w.resume(reader.now(), &key, session));
+                    self.shared
+                        .apply_input(|w| w.resume(reader.now(), &key, session));
                 }
             }
         };
         let _ = timeout(SESSION_TIMEOUT, confirm_all).await;
-        self.cursor = self.shared.input(|w| Cursor::new(w, reader.now()));
+        self.cursor = self.shared.apply_input(|w| Cursor::new(w, reader.now()));
     }
 }
 
@@ -525,11 +556,14 @@ impl Drop for Watch {
             credentials.remove(&self.client);
             credentials.is_empty()
         };
-        let Some(bucket) = buckets.get_mut(&self.bucket).filter(|_| is_last) else {
-            // The next client pays now.
+        if !is_last {
+            // Wake the task, so that it charges the next client.
+            return self.shared.has_input.notify_one();
+        }
+        let Some(bucket) = buckets.get_mut(&self.bucket) else {
             return self.shared.has_input.notify_one();
         };
-        let (all, name) = bucket.place_of(&self.target);
+        let (all, name) = bucket.watcher_map_for(&self.target);
         // A watcher that has ended may have been replaced.
         if all
             .get(name)

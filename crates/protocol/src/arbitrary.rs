@@ -1,7 +1,7 @@
 //! Property-based tests of messages, and their `proptest` strategies.
 //!
-//! Each type of a message derives `Arbitrary`. A field names one of these strategies if its type
-//! comes from another crate, or if it is a list. By default, a list would have up to 100 elements.
+//! Every message type derives `Arbitrary`. A field uses one of these strategies if its type comes
+//! from another crate, or if it is a list, which would otherwise have up to 100 elements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,10 +69,12 @@ pub(crate) fn keyspace() -> impl Strategy<Value = KeyspaceId> {
 
 pub(crate) fn whole_keyspace() -> impl Strategy<Value = Keyspace> {
     (1..6u8, maybe("[a-z]{1,8}"), any::<u16>()).prop_map(|(n, name, salt)| {
-        let set = Keyspace::new(n, None).unwrap();
-        let mut set = set.named(name.as_deref()).unwrap();
-        set.salt = salt;
-        set
+        let mut keyspace = Keyspace::new(n, None)
+            .unwrap()
+            .named(name.as_deref())
+            .unwrap();
+        keyspace.salt = salt;
+        keyspace
     })
 }
 
@@ -82,7 +84,7 @@ pub(crate) fn replication() -> impl Strategy<Value = Replication> {
 }
 
 pub(crate) fn alteration() -> impl Strategy<Value = ReplicationChange> {
-    (whole_keyspace(), replication()).prop_map(|(set, to)| ReplicationChange { keyspace: set, to })
+    (whole_keyspace(), replication()).prop_map(|(keyspace, to)| ReplicationChange { keyspace, to })
 }
 
 pub(crate) fn altered_keyspaces() -> impl Strategy<Value = BTreeMap<KeyspaceId, Replication>> {
@@ -118,7 +120,7 @@ pub(crate) fn spec() -> impl Strategy<Value = NodeSpec> {
     (0..9u64).prop_map(spec_of)
 }
 
-/// A valid layout: the first one of a cluster, or the second one.
+/// Generates a valid first or second layout of a cluster.
 pub(crate) fn layout() -> impl Strategy<Value = Layout> {
     let specs = || (1..4u64).prop_map(|nodes| (1..=nodes).map(spec_of).collect::<Vec<_>>());
     (specs(), maybe(specs())).prop_map(|(first, second)| {
@@ -165,9 +167,12 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_is_rejected(message in any::<Message>(), at in any::<prop::sample::Index>()) {
+    fn a_truncated_message_is_rejected(
+        message in any::<Message>(),
+        length in any::<prop::sample::Index>(),
+    ) {
         let frame = message.encode();
-        prop_assert!(Message::decode(&frame[..at.index(frame.len())]).is_err());
+        prop_assert!(Message::decode(&frame[..length.index(frame.len())]).is_err());
     }
 
     #[test]
@@ -179,12 +184,12 @@ proptest! {
         ),
     ) {
         let mut frame = message.encode().to_vec();
-        for (at, byte, what) in corruptions {
-            let at = at.index(frame.len());
-            match what {
-                0 => frame[at] = byte,
-                1 => frame.insert(at, byte),
-                _ if frame.len() > 1 => drop(frame.remove(at)),
+        for (position, byte, mutation) in corruptions {
+            let position = position.index(frame.len());
+            match mutation {
+                0 => frame[position] = byte,
+                1 => frame.insert(position, byte),
+                _ if frame.len() > 1 => drop(frame.remove(position)),
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub struct Backoff {
     /// The delay before the first retry.
     pub min: Duration,
-    /// The cap.
+    /// The maximum delay.
     pub max: Duration,
 }
 
@@ -37,7 +37,7 @@ impl Backoff {
         self.min.saturating_mul(factor).min(self.max)
     }
 
-    /// Returns [`Backoff::delay`], and counts one more retry.
+    /// Returns [`Backoff::delay`] and increments `retries`.
     pub fn next(self, retries: &mut u32) -> Duration {
         let delay = self.delay(*retries);
         *retries = retries.saturating_add(1);

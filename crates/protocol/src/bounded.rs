@@ -14,8 +14,8 @@ use crate::request::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 /// number, and so does a layout of [`MAX_NODES`](quorate_ring::MAX_NODES) nodes.
 pub const REQUEST_VALUES_MAX: usize = 32 * 1024;
 
-/// The room for everything in a request other than its values, in bytes. The context of a large set
-/// may need more. It can use the room for the values too, because only the whole frame is limited.
+/// The allowance for everything in a request other than its values. The context of a large set may
+/// need more, and can use the allowance for values too, because only the whole frame is limited.
 const OTHER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The largest frame that a node accepts from a client, in bytes, if values have at most
@@ -54,8 +54,8 @@ pub fn record_bytes_max(value_bytes_max: usize) -> usize {
 /// Counts the values in MessagePack, up to `max`, without decoding them.
 ///
 /// # Errors
-/// A sentence, if there are more than `max` values. Invalid MessagePack is not an error here,
-/// because decoding rejects it.
+/// Returns an error message if there are more than `max` values. Invalid MessagePack is not an
+/// error here, because decoding rejects it.
 pub(crate) fn check(mut bytes: &[u8], max: usize) -> Result<(), String> {
     let mut count = 0;
     while let Some((&marker, rest)) = bytes.split_first() {
@@ -63,18 +63,18 @@ pub(crate) fn check(mut bytes: &[u8], max: usize) -> Result<(), String> {
         if count > max {
             return Err(format!("too many values in one request (limit {max})"));
         }
-        bytes = rest.get(content(marker, rest)..).unwrap_or_default();
+        bytes = rest.get(payload_len(marker, rest)..).unwrap_or_default();
     }
     Ok(())
 }
 
-/// The number of bytes between this marker and the next one. The elements of a list are values of
-/// their own, with their own markers.
-fn content(marker: u8, rest: &[u8]) -> usize {
-    // A length field of `width` bytes, followed by as many bytes as it says.
+/// The number of bytes between this marker and the next one. List elements are separate values
+/// with their own markers.
+fn payload_len(marker: u8, rest: &[u8]) -> usize {
+    // The size of a `width`-byte length prefix plus the data that follows it.
     let sized = |width: usize| {
-        let length = rest.get(..width).unwrap_or_default();
-        let length = length.iter().fold(0, |sum, b| (sum << 8) | usize::from(*b));
+        let prefix = rest.get(..width).unwrap_or_default();
+        let length = prefix.iter().fold(0, |sum, b| (sum << 8) | usize::from(*b));
         length.saturating_add(width)
     };
     match marker {
@@ -140,7 +140,7 @@ mod tests {
         }
         let all = rmp_serde::to_vec(&(u128::MAX, 1.5f32, 1.5f64, true, None::<u8>)).unwrap();
         assert_eq!(count(&all), 6);
-        // Extensions of fixed and of any length.
+        // Fixed-length and variable-length extensions.
         assert_eq!(count(&[0xd4, 1, 9, 0xd8, 1]), 2);
         assert_eq!(count(&[0xc7, 1, 5, 9, 0xc0]), 2);
     }

@@ -19,11 +19,11 @@ pub struct BucketGroup {
     /// The names of the first few buckets.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub names: Vec<String>,
-    /// The number of buckets. It can be 0 for the group that a first write would add its bucket to.
+    /// The number of buckets. It can be 0 for the group that implicitly created buckets would join.
     pub count: u64,
 }
 
-/// The quorums of requests that specify none.
+/// The default quorums, for requests that specify none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketQuorums {

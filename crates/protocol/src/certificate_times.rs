@@ -10,8 +10,9 @@ use crate::arbitrary::*;
 /// The last second of the year 9999, which is the latest time that RFC 3339 can express.
 const YEAR_9999_S: u64 = 253_402_300_799;
 
-/// How long before its expiry a CA is reported. A rotation involves every node and client, so this
-/// is twice the notice for a certificate. The alert `QuorateCaExpiring` uses the same period.
+/// How long before a CA's expiry the warning starts. A rotation involves every node and client, so
+/// this is twice the warning period for a certificate. The alert `QuorateCaExpiring` uses the same
+/// period.
 const CA_WARNING_S: u64 = 60 * 86_400;
 
 /// The validity of a certificate, in seconds since the Unix epoch. All fields are 0 if it is
@@ -31,15 +32,15 @@ pub struct CertificateValidity {
 }
 
 impl CertificateValidity {
-    /// Whether it should be renewed at time `now_s`.
+    /// Whether the certificate is due for renewal at time `now_s`.
     #[must_use]
     pub fn is_due(&self, now_s: u64) -> bool {
         self.until_s > 0 && now_s >= self.renew_s
     }
 
-    /// The last second in which it is valid, as text: in UTC and RFC 3339 format.
+    /// Formats the certificate's expiry time as RFC 3339 in UTC.
     #[must_use]
-    pub fn until_text(&self) -> String {
+    pub fn format_expiry(&self) -> String {
         rfc3339(self.until_s)
     }
 
@@ -55,9 +56,9 @@ impl CertificateValidity {
         self.ca_until_s > 0 && self.until_s >= self.ca_until_s
     }
 
-    /// The last second in which the CA is valid, in UTC and RFC 3339 format.
+    /// Formats the CA's expiry time as RFC 3339 in UTC.
     #[must_use]
-    pub fn ca_until_text(&self) -> String {
+    pub fn format_ca_expiry(&self) -> String {
         rfc3339(self.ca_until_s)
     }
 }

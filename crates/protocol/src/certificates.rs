@@ -3,12 +3,12 @@
 //! ```text
 //!   owner of the CA's key                a node
 //!       |---- Show ---------------------->|
-//!       |<--- Shown: its validity --------|
+//!       |<--- Current: its validity ------|
 //!       |---- Prepare ------------------->|  creates a private key
 //!       |<--- Prepared: signing request --|
 //!       |  signs the request              |
 //!       |---- Install: the certificate -->|  stores and uses it
-//!       |<--- Shown ----------------------|
+//!       |<--- Current --------------------|
 //! ```
 //!
 //! Private keys are never sent. These messages are not variants of [`Message`](crate::Message),
@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::certificate_times::CertificateValidity;
 use crate::ids::RequestId;
-use crate::message::{DecodeError, body, kind, parse};
+use crate::message::{DecodeError, decode_body, encode_body, kind};
 
-/// The maximum size of a message about certificates, in bytes. The largest one carries a
-/// certificate chain in PEM, in which each certificate has less than 2 KiB.
+/// The maximum size of a certificate message, in bytes. The largest one carries a PEM certificate
+/// chain, with less than 2 KiB per certificate.
 pub const CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
 
 /// A request to a node.
@@ -43,11 +43,11 @@ pub enum CertificateResponse {
     Current(CertificateValidity),
     /// A signing request (PKCS #10, DER).
     Prepared(Bytes),
-    /// The node changed nothing, for this reason.
+    /// The node rejected the request for this reason, and changed nothing.
     Rejected(String),
 }
 
-/// A request or a response, with the id that connects the two.
+/// A request or a response, with its correlation id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CertificateMessage {
     /// A request to a node.
@@ -61,9 +61,11 @@ impl CertificateMessage {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
-            CertificateMessage::Request(id, request) => body(kind::CERTIFICATE, 0, &(id, request)),
+            CertificateMessage::Request(id, request) => {
+                encode_body(kind::CERTIFICATE, 0, &(id, request))
+            }
             CertificateMessage::Response(id, response) => {
-                body(kind::CERTIFICATE_RESPONSE, 0, &(id, response))
+                encode_body(kind::CERTIFICATE_RESPONSE, 0, &(id, response))
             }
         }
     }
@@ -74,8 +76,8 @@ impl CertificateMessage {
     /// As [`Message::decode`](crate::Message::decode).
     pub fn decode(frame: &[u8]) -> Option<Result<Self, DecodeError>> {
         let (&kind, rest) = frame.split_first()?;
-        let is_one = matches!(kind, kind::CERTIFICATE | kind::CERTIFICATE_RESPONSE);
-        if is_one && frame.len() > CERTIFICATE_BYTES_MAX {
+        let is_certificate_message = matches!(kind, kind::CERTIFICATE | kind::CERTIFICATE_RESPONSE);
+        if is_certificate_message && frame.len() > CERTIFICATE_BYTES_MAX {
             let why = format!(
                 "certificate data too large: {} bytes (limit {CERTIFICATE_BYTES_MAX})",
                 frame.len()
@@ -84,11 +86,11 @@ impl CertificateMessage {
         }
         match kind {
             kind::CERTIFICATE => {
-                let parsed = parse(kind, rest);
+                let parsed = decode_body(kind, rest);
                 Some(parsed.map(|(id, request)| CertificateMessage::Request(id, request)))
             }
             kind::CERTIFICATE_RESPONSE => {
-                let parsed = parse(kind, rest);
+                let parsed = decode_body(kind, rest);
                 Some(parsed.map(|(id, response)| CertificateMessage::Response(id, response)))
             }
             _ => None,

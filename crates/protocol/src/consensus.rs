@@ -46,10 +46,10 @@ impl Proposal {
         (self.ballot, self.sequence)
     }
 
-    /// The copy to send to a replica that has the version `known`. It is the default proposal if
-    /// that replica does not need the log.
+    /// Returns the proposal to send to a replica that has version `known`: a clone, or the default
+    /// proposal if that replica does not need the log.
     #[must_use]
-    pub fn unless_known(&self, known: ProposalVersion) -> Proposal {
+    pub fn clone_unless_known(&self, known: ProposalVersion) -> Proposal {
         if self.version() > known || self.log.is_empty() {
             self.clone()
         } else {
@@ -87,7 +87,7 @@ pub struct AcceptorRow {
 }
 
 impl AcceptorRow {
-    /// Encodes the row, as nodes store it.
+    /// Returns the storage encoding.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::append(Vec::with_capacity(self.accepted.bytes() + 128), self)
@@ -96,7 +96,7 @@ impl AcceptorRow {
     /// Decodes a row.
     ///
     /// # Errors
-    /// A sentence, if the bytes are not such a row.
+    /// Returns an error message if the bytes are not a valid row.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         codec::from_bytes(bytes).map_err(|e| format!("invalid acceptor row: {e}"))
     }
@@ -106,9 +106,9 @@ impl AcceptorRow {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct AcceptorReport {
-    /// Its row.
+    /// The acceptor's persistent state.
     pub row: AcceptorRow,
-    /// Whether its vnode has all its data, and its node is verified and has no corrupt record.
+    /// Whether the sender's vnode is complete, and its node is verified and has no corrupt record.
     pub is_intact: bool,
 }
 
@@ -118,7 +118,7 @@ pub struct AcceptorReport {
 pub struct ConsensusRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// The subject of the vote.
+    /// The Paxos phase, with its arguments.
     pub phase: Phase,
 }
 
@@ -126,22 +126,23 @@ pub struct ConsensusRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Phase {
-    /// Promise to reject all lower ballots, and return your accepted proposal.
+    /// Asks the acceptor to promise to reject lower ballots, and to return its accepted proposal.
     Prepare {
         /// The ballot.
         ballot: Ballot,
-        /// The proposal that the proposer has already. See [`Proposal::unless_known`].
+        /// The version that the proposer already has. See [`Proposal::clone_unless_known`].
         known: ProposalVersion,
-        /// The largest log for which the proposer's retransmission timer allows, in bytes.
+        /// The largest log that the proposer's retransmission timeout allows for, in bytes.
         bytes_max: u32,
     },
-    /// Accept this proposal, and merge its chosen entries into your records.
+    /// Asks the acceptor to accept this proposal, and to merge the chosen entries into its records.
     Accept {
         /// The proposal.
         proposal: Proposal,
         /// How many entries at the start of its log are chosen.
         chosen: u32,
-        /// Whether a nearly full disk must use its reserve, because no majority is left otherwise.
+        /// Whether an acceptor with a nearly full disk must use its reserve, because there would be
+        /// no majority without it.
         uses_reserve: bool,
         /// The bucket generations that the round's requests have used. An acceptor rejects if it
         /// knows a later one.
@@ -189,17 +190,17 @@ impl ConsensusRequest {
     }
 }
 
-/// The reply of an acceptor. It has synced everything that the reply is based on.
+/// An acceptor's reply. All state that the reply depends on has been synced to disk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Vote {
-    /// It has promised the ballot. This is its accepted proposal.
+    /// The acceptor promised the ballot, and returns its accepted proposal.
     Promised(Box<Proposal>),
-    /// It has accepted the proposal, and has merged the chosen entries.
+    /// The acceptor accepted the proposal and merged the chosen entries.
     Accepted,
-    /// It has promised this higher ballot.
+    /// The acceptor has already promised this higher ballot.
     Rejected(Ballot),
-    /// Its log has this many bytes, which exceeds the limit in the `Prepare`. The vote does not
-    /// count without the log.
+    /// The acceptor's log has this many bytes, which exceeds the limit in the `Prepare`. The vote
+    /// does not count without the log.
     LogTooLarge(u32),
 }

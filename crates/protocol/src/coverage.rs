@@ -4,26 +4,29 @@ use quorate_ring::{Keyspace, Layout};
 
 use crate::layouts::LiveLayouts;
 
-/// Whether a keyspace has nodes in the live layouts. Only a set that names its regions can lack
-/// them.
+/// Whether a keyspace has nodes in the live layouts. Only a keyspace that is restricted to certain
+/// regions can lack them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyspaceCoverage {
     /// The latest layout has a node in one of its regions.
     Covered,
-    /// Only older layouts have such nodes, and some of these are not dead. The data would be lost
-    /// with these layouts, so they do not retire. The set is read-only.
+    /// Only older layouts have such nodes, and at least one of them is not dead. Retiring these
+    /// layouts would lose the data, so they remain live. The keyspace is read-only.
     LastRegionRetiring,
-    /// No such node is left. The set has no replicas.
+    /// No such node is left, so the keyspace has no replicas.
     NoReplicas,
 }
 
 impl LiveLayouts {
     /// Whether these layouts have nodes in the regions of a keyspace.
     #[must_use]
-    pub fn coverage(&self, set: &Keyspace) -> KeyspaceCoverage {
+    pub fn coverage(&self, keyspace: &Keyspace) -> KeyspaceCoverage {
         let has_node = |layout: &Layout| {
-            let (mut nodes, present) = (layout.nodes().iter(), layout.replication(set));
-            nodes.any(|node| present.covers(&node.region) && !self.is_dead(node.id))
+            let replication = layout.replication(keyspace);
+            layout
+                .nodes()
+                .iter()
+                .any(|node| replication.covers(&node.region) && !self.is_dead(node.id))
         };
         if has_node(self.newest()) {
             KeyspaceCoverage::Covered
@@ -35,14 +38,17 @@ impl LiveLayouts {
     }
 }
 
-/// Says that a layout would take the last region of these buckets, and names the remedies. The text
-/// is a part of a sentence.
+/// Returns the message fragment for a layout that would remove the last region of these buckets,
+/// including the remedies.
 #[must_use]
-pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
+pub fn last_region_message(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let quoted: Vec<String> = buckets
+        .into_iter()
+        .map(|b| format!("'{}'", b.as_ref()))
+        .collect();
     format!(
         "the new layout has no node in the regions of {}: add a node, alter the keyspaces, or \
          export and drop the buckets",
-        Vec::from_iter(quoted).join(", ")
+        quoted.join(", ")
     )
 }

@@ -35,7 +35,7 @@ pub enum MissingResource {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum MissingBucketCause {
-    /// It was created explicitly and later dropped.
+    /// The bucket was created explicitly and later dropped.
     Dropped,
     /// The request requires an explicitly created bucket.
     NotCreated,
@@ -116,7 +116,7 @@ impl fmt::Display for BucketMismatch {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BlockedChange {
-    /// The blocker.
+    /// The reason why the change is blocked.
     pub blocker: ChangeBlocker,
     /// The condition and its facts, without a hint.
     pub message: String,

@@ -8,51 +8,49 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// The shortest time to live. Replicas compare expiry times with clocks that differ by milliseconds
-/// at best, so a much shorter time could not be kept.
+/// The minimum TTL. Replica clocks differ by milliseconds at best, so a much shorter TTL could not
+/// be honoured.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
-/// The longest time to live: ten years of 365 days. Values that should live longer should have no
-/// time to live.
+/// The maximum TTL: ten years of 365 days. Longer-lived values should have no TTL.
 pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
-/// The largest difference between the clocks of a cluster for which expiry times are exact. Each
-/// replica keeps an expired value for this long after its expiry time before it deletes it. With
-/// one hour, a clock that jumps by an hour, for example because of daylight saving time, deletes
-/// nothing too early.
+/// The maximum clock skew within a cluster for which expiry is exact. Each replica keeps an expired
+/// value for this grace period before deleting it, so a clock that jumps by an hour, for example
+/// for daylight saving time, deletes nothing early.
 pub const TTL_SKEW_MAX: Duration = Duration::from_secs(3_600);
-/// The largest difference between a node's clock and the median of the nodes that are up. A
-/// node whose clock differs by more rejects writes that store a time of day. Two clocks within this
-/// limit differ by at most [`TTL_SKEW_MAX`].
+/// The maximum skew between a node's clock and the median clock of the nodes that are up. Beyond
+/// it, the node rejects writes that store a wall-clock time. Two clocks within this limit differ by
+/// at most [`TTL_SKEW_MAX`].
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(TTL_SKEW_MAX.as_secs() / 2);
 
-/// The last millisecond of the year 9999, which is the latest time with a four-digit year. In
-/// milliseconds since the Unix epoch.
+/// The end of the year 9999, the latest time with a four-digit year, in milliseconds since the Unix
+/// epoch.
 const TIMES_END_MS: u64 = 253_402_300_799_999;
 
-/// How long a value lives, if a request overrides the setting of its bucket.
+/// The expiry that a request sets for a value, overriding the bucket's default TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ExpirySpec {
-    /// Until it is deleted or replaced, regardless of the bucket's setting.
+    /// The value never expires, regardless of the bucket's TTL.
     Unlimited,
-    /// For this many milliseconds after the coordinator accepts the request, by the coordinator's
-    /// clock.
+    /// The value expires this many milliseconds after the coordinator accepts the request, by the
+    /// coordinator's clock.
     Ms(u64),
     /// Like [`ExpirySpec::Ms`], but only if the request creates the value. A value that exists
     /// keeps its expiry time.
     MsIfNew(u64),
     /// Like [`ExpirySpec::Ms`], but a value that expires later, or never, keeps its expiry time.
     MsAtLeast(u64),
-    /// Until this time, in milliseconds since the Unix epoch. This is for a value that already has
-    /// an expiry time, for example from an export.
+    /// The value expires at this time, in milliseconds since the Unix epoch. Used for values that
+    /// already have an expiry time, for example from an export.
     Until(u64),
 }
 
-/// Why a text is not a valid time to live.
+/// An error from parsing a TTL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TtlError {
-    /// It is not a duration.
+    /// The input is not a duration.
     Malformed,
-    /// It is a duration, but shorter than [`TTL_MIN`] or longer than [`TTL_MAX`].
+    /// The duration is shorter than [`TTL_MIN`] or longer than [`TTL_MAX`].
     OutOfBounds,
 }
 
@@ -68,7 +66,7 @@ impl fmt::Display for TtlError {
 }
 
 impl ExpirySpec {
-    /// Parses the text that users write: a duration, or `none`.
+    /// Parses user input: a duration, or `none`.
     ///
     /// # Errors
     /// [`TtlError`], if it is neither, or out of bounds.
@@ -98,23 +96,19 @@ impl From<Duration> for ExpirySpec {
     }
 }
 
-/// Parses a duration as users write it: `250ms`, `1h30m`, or a number of seconds.
+/// Parses a duration such as `250ms` or `1h30m`, or a plain number of seconds.
 ///
 /// # Errors
 /// A description of the parse error.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let is_digit = |byte: u8| byte.is_ascii_digit() || byte == b'.';
-    let unit = if !text.is_empty() && text.bytes().all(is_digit) {
-        "s"
-    } else {
-        ""
-    };
+    let is_number = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+    let unit = if is_number { "s" } else { "" };
     humantime::parse_duration(&format!("{text}{unit}")).map_err(|error| error.to_string())
 }
 
-/// Formats a time to live as users write it, for example `1h30m` or `30d`.
+/// Formats a TTL for users, for example `1h30m` or `30d`.
 #[must_use]
-pub fn ttl_text(mut ms: u64) -> String {
+pub fn format_ttl(mut ms: u64) -> String {
     const UNITS: [(&str, u64); 5] = [
         ("d", 86_400_000),
         ("h", 3_600_000),
@@ -135,18 +129,18 @@ pub fn ttl_text(mut ms: u64) -> String {
 /// Formats a timestamp for users: in UTC and RFC 3339 format, with milliseconds. A time after
 /// the year 9999, which no correct node creates, is shown as the end of that year.
 #[must_use]
-pub fn timestamp_text(expires_ms: u64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(expires_ms.min(TIMES_END_MS));
-    humantime::format_rfc3339_millis(at).to_string()
+pub fn format_timestamp(expires_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(expires_ms.min(TIMES_END_MS));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// Parses a timestamp into milliseconds since the Unix epoch.
 ///
 /// # Errors
-/// A sentence, if the text is not a UTC time in RFC 3339 format, or is not after the epoch.
+/// Returns an error message if the text is not an RFC 3339 time in UTC, or is not after the epoch.
 pub fn parse_timestamp(text: &str) -> Result<u64, String> {
-    let at = humantime::parse_rfc3339(text).ok();
-    let since = at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    let time = humantime::parse_rfc3339(text).ok();
+    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     match since.map(|since| since.as_millis() as u64) {
         Some(ms) if ms > 0 => Ok(ms),
         _ => Err(format!(
@@ -157,18 +151,20 @@ pub fn parse_timestamp(text: &str) -> Result<u64, String> {
 
 /// Formats a number of seconds with its two largest units, for example `1h2m`.
 #[must_use]
-pub fn span_text(seconds: u64) -> String {
+pub fn format_seconds(seconds: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)];
-    let largest = UNITS.iter().position(|(_, size)| seconds >= *size);
-    let largest = largest.unwrap_or(UNITS.len() - 1);
+    let largest = UNITS
+        .iter()
+        .position(|(_, size)| seconds >= *size)
+        .unwrap_or(UNITS.len() - 1);
     let (unit, size) = UNITS[largest];
-    let mut words = format!("{}{unit}", seconds / size);
+    let mut text = format!("{}{unit}", seconds / size);
     if let Some((unit, smaller)) = UNITS.get(largest + 1)
         && seconds % size >= *smaller
     {
-        words += &format!("{}{unit}", seconds % size / smaller);
+        text += &format!("{}{unit}", seconds % size / smaller);
     }
-    words
+    text
 }
 
 #[cfg(test)]
@@ -189,13 +185,13 @@ mod tests {
         ] {
             assert_eq!(ExpirySpec::parse(text), Ok(ExpirySpec::Ms(ms)), "{text}");
             assert_eq!(
-                ExpirySpec::parse(&ttl_text(ms)),
+                ExpirySpec::parse(&format_ttl(ms)),
                 Ok(ExpirySpec::Ms(ms)),
                 "{text}"
             );
         }
-        assert_eq!(ttl_text(5_400_000), "1h30m");
-        assert_eq!(ttl_text(2_592_000_500), "30d500ms");
+        assert_eq!(format_ttl(5_400_000), "1h30m");
+        assert_eq!(format_ttl(2_592_000_500), "30d500ms");
         for text in ["0", "0s", "999ms", "3651d", "1000years"] {
             assert_eq!(
                 ExpirySpec::parse(text),
@@ -211,7 +207,7 @@ mod tests {
     #[test]
     fn timestamps_are_written_in_utc() {
         assert_eq!(
-            timestamp_text(1_900_000_000_123),
+            format_timestamp(1_900_000_000_123),
             "2030-03-17T17:46:40.123Z"
         );
         assert_eq!(
@@ -222,7 +218,7 @@ mod tests {
             parse_timestamp("2030-03-17T17:46:40Z"),
             Ok(1_900_000_000_000)
         );
-        assert_eq!(timestamp_text(u64::MAX), "9999-12-31T23:59:59.999Z");
+        assert_eq!(format_timestamp(u64::MAX), "9999-12-31T23:59:59.999Z");
         for text in ["", "tomorrow", "2030-03-17", "1970-01-01T00:00:00Z", "1"] {
             assert!(parse_timestamp(text).unwrap_err().contains("UTC"), "{text}");
         }
@@ -230,11 +226,11 @@ mod tests {
 
     #[test]
     fn durations_are_written_with_two_units_at_most() {
-        assert_eq!(span_text(3_600), "1h");
-        assert_eq!(span_text(3_725), "1h2m");
-        assert_eq!(span_text(3_601), "1h");
-        assert_eq!(span_text(59), "59s");
-        assert_eq!(span_text(0), "0s");
-        assert_eq!(span_text(90_061), "1d1h");
+        assert_eq!(format_seconds(3_600), "1h");
+        assert_eq!(format_seconds(3_725), "1h2m");
+        assert_eq!(format_seconds(3_601), "1h");
+        assert_eq!(format_seconds(59), "59s");
+        assert_eq!(format_seconds(0), "0s");
+        assert_eq!(format_seconds(90_061), "1d1h");
     }
 }

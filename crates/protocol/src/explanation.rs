@@ -16,18 +16,19 @@ use crate::redis_traffic::RedisTraffic;
 use crate::regions::RegionLink;
 use crate::repair::MaintenanceStatus;
 
-/// The size of the writes that may wait for a node's disk, in bytes. Beyond it, the node rejects
-/// writes as overloaded. With much less, a burst of the largest values would be rejected on healthy
-/// disks.
+/// The maximum size of a node's disk write backlog. Beyond it, the node rejects writes as
+/// overloaded. A much lower limit would reject a burst of maximum-size values even on a healthy
+/// disk.
 pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 
-/// The same limit on a node with little memory.
+/// The disk write backlog limit on a node with little memory.
 pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
 
 /// Two compactions of the largest size need about this much free space.
 const FLOOR_BYTES_MAX: u64 = 3 << 30;
 
-/// The part of a disk reserve that a layout change leaves free, in bytes. Compactions need it.
+/// Returns the part of the disk reserve that a layout change must leave free for compactions, in
+/// bytes.
 #[must_use]
 pub fn reserve_floor(reserve_bytes: u64) -> u64 {
     (reserve_bytes - reserve_bytes / 4).min(FLOOR_BYTES_MAX)
@@ -149,66 +150,66 @@ pub struct NodeStatus {
     pub id: u64,
     /// The node name.
     pub name: String,
-    /// The release it runs.
+    /// The software release that the node runs.
     pub release: String,
     /// The highest feature level that this release supports.
     pub max_feature_level: u32,
-    /// Seconds since it started.
+    /// Seconds since the node started.
     pub uptime_s: u64,
-    /// Why it cannot serve requests. `None` if it can.
+    /// The reason why the node cannot serve requests. `None` if it is ready.
     pub not_ready: Option<String>,
-    /// The version of the latest layout that it knows.
+    /// The version of the latest layout that the node knows.
     pub layout_version: u64,
-    /// Seconds since it learned of that layout, or since it started.
+    /// Seconds since the node learned of that layout, or since it started.
     pub layout_s: u64,
     /// The number of keys that have a value on this node, in all buckets except the cluster's own.
     /// Each replica of a key counts on its own node.
     pub keys: u64,
-    /// Whether `keys` is exact. If not, it is an estimate from the number of stored records. A node
-    /// counts its keys shortly after its start.
+    /// Whether `keys` is exact, rather than estimated from the number of stored records. A node
+    /// counts its keys shortly after startup.
     pub keys_counted: bool,
-    /// Bytes that its data takes on the disk.
+    /// The size of the node's data on disk, in bytes.
     pub disk_bytes: u64,
     /// Free bytes on the file system of its data directory. 0 if unknown.
     pub disk_free_bytes: u64,
     /// The free space, in bytes, below which the node rejects new values. It still serves reads and
     /// deletes.
     pub disk_reserve_bytes: u64,
-    /// The size of the writes that wait for its disk, in bytes.
+    /// The size of the writes queued for the disk, in bytes.
     pub disk_backlog_bytes: u64,
     /// The number of requests in progress.
     pub in_flight: u64,
-    /// The names of the nodes that it cannot reach.
+    /// The names of the peers that the node cannot reach.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unreachable: Vec<String>,
-    /// Its clock, in seconds since the Unix epoch, to show how far the clocks of the nodes differ.
-    /// 0 if unknown.
+    /// The node's wall clock in seconds since the Unix epoch, for detecting clock skew. 0 if
+    /// unknown.
     pub clock_s: u64,
-    /// The clock problem for which it rejects writes, if any. Has no final full stop.
+    /// The clock problem that makes the node reject writes, if any, without a trailing full stop.
     pub clock_fault: Option<String>,
-    /// The id of the secret with which it authenticates contexts. Equal secrets have equal ids.
+    /// The id of the secret with which the node authenticates contexts. Equal secrets have equal
+    /// ids.
     pub secret: u32,
-    /// The hints that it holds, for each node that they are for. Empty if it holds none.
+    /// The hints that the node stores, per target node.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub hints: Vec<PendingHints>,
-    /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
+    /// The status of anti-entropy, repair, bootstrap and garbage collection.
     pub maintenance: MaintenanceStatus,
-    /// The validity of its TLS certificate.
+    /// The validity period of the node's TLS certificate.
     pub certificate: CertificateValidity,
-    /// Its links to the other regions.
+    /// The node's links to the other regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionLink>,
     /// Client traffic statistics.
     pub traffic: TrafficStats,
-    /// The backups that it makes on schedule. `None` if it makes none.
+    /// The status of scheduled backups. `None` if the node has no backup schedule.
     pub backup: Option<BackupStatus>,
-    /// Its largest partition. `None` until its first scrub after a start.
+    /// The node's largest partition. `None` until the first scrub after startup.
     pub largest_partition: Option<LargestPartitionStats>,
-    /// The nodes of the same process that cannot run, by name, each with the reason.
+    /// The failed nodes in the same process, as a map from name to reason.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub failed_colocated_nodes: BTreeMap<String, String>,
-    /// The bucket of Redis clients that has grown most by keys without an expiry time. `None` if
-    /// there is none.
+    /// The Redis bucket that has grown most from keys without a TTL, if any.
     pub keys_without_ttl: Option<NonExpiringKeyStats>,
     /// The disk space that expired Redis values still take. `None` if there is none.
     pub expired_space: Option<ExpiredDataUsage>,
@@ -216,14 +217,14 @@ pub struct NodeStatus {
     /// in use.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub superseded: Vec<String>,
-    /// The ids and symptoms of the unhealthy nodes that it knows of.
+    /// The ids and symptoms of the nodes that this node considers unhealthy.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unhealthy: Vec<(u64, String)>,
-    /// The ids of the peers that it monitors. `None` if it monitors all. An idle peer can be down
+    /// The ids of the monitored peers, or `None` if the node monitors all. An idle peer can be down
     /// without being in `unreachable`.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub monitored: Option<Vec<u64>>,
-    /// The rate limits of its bootstrap, with the operator's throttle.
+    /// The node's bootstrap rate limits, after applying the operator's throttle.
     pub bootstrap_rates: Option<BootstrapRates>,
     /// The first few buckets that
     /// [stall the layout change](crate::KeyspaceCoverage::LastRegionRetiring).
@@ -235,15 +236,15 @@ pub struct NodeStatus {
     /// Storage usage per keyspace.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keyspaces: Vec<KeyspaceStatus>,
-    /// Whether its disk has failed. It then accepts no writes and does not vote.
+    /// Whether the node's disk has failed. Such a node accepts no writes and does not vote.
     pub has_failed_disk: bool,
-    /// The revoked nodes that have recently tried to connect to it, by name, with their addresses.
+    /// The revoked nodes that recently tried to connect, as a map from name to address.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub revoked_peers: BTreeMap<String, String>,
     /// The first few buckets with keys whose counter totals are near their size limit.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub large_counters: Vec<LargeCounterKeys>,
-    /// Whether its hints have reached 75% of the size limit for one target or for all.
+    /// Whether the stored hints have reached 75% of the per-target or the total size limit.
     pub are_hints_full: bool,
     /// The values of the settings that must match on all nodes, by name.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
@@ -261,13 +262,13 @@ pub struct LargeCounterKeys {
     pub keys: Vec<String>,
 }
 
-/// How fast a node copies the data that a layout change gives it, in bytes per second.
+/// The rate limits for streaming data to a node during a layout change, in bytes per second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BootstrapRates {
-    /// From the nodes of its own region.
+    /// The limit for transfers from nodes in the same region.
     pub within_region: u64,
-    /// From the nodes of other regions.
+    /// The limit for transfers from nodes in other regions.
     pub between_regions: u64,
 }
 
@@ -275,12 +276,12 @@ pub struct BootstrapRates {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ExpiredDataUsage {
-    /// An estimate of the values that wait until all clocks have passed their expiry times, in
-    /// bytes.
+    /// The estimated size of the expired values that are still in the grace period for clock skew,
+    /// in bytes.
     pub grace_period_bytes: u64,
-    /// The size of the values that wait for unreachable replicas, in bytes.
+    /// The size of the expired values whose deletion is blocked by unreachable replicas, in bytes.
     pub blocked_bytes: u64,
-    /// The names of these replicas.
+    /// The names of those unreachable replicas.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub waits_for: Vec<String>,
 }

@@ -1,21 +1,21 @@
-//! Start-time fair queueing (Goyal, Vin and Cheng, 1996), by the time of a thread.
+//! Start-time fair queueing (Goyal, Vin and Cheng, 1996) of a thread's processing time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// A key is at most this far ahead of the virtual time. Otherwise a key that has had the thread to
-/// itself would starve when a second one arrives.
+/// The maximum lead of a key's start tag over the virtual time. Without this cap, a key that had
+/// the thread to itself would starve once a second key arrives.
 const DEBT_MAX: Duration = Duration::from_millis(100);
 
-/// The least charge for an item. Keys whose items are free are served round-robin.
+/// The minimum charge per item, so that keys with zero-cost items are served round-robin.
 const ITEM_TIME_MIN: Duration = Duration::from_micros(1);
 
-/// Keys without items are forgotten when they are this many more than the keys with items.
+/// Idle keys are evicted once they outnumber the keys with queued items by this much.
 const IDLE_KEYS_MAX: usize = 1024;
 
-/// One FIFO queue for each key. The next key is the one that has used the least time.
+/// A set of per-key FIFO queues, which serves the key that has used the least time first.
 ///
-/// The time of an item is not known in advance, so the caller [charges](FairQueue::charge) it
+/// An item's processing time is not known in advance, so the caller [charges](FairQueue::charge) it
 /// afterwards. A key earns no credit while its queue is empty.
 ///
 /// ```
@@ -56,7 +56,7 @@ impl<K, T> Default for FairQueue<K, T> {
 }
 
 impl<K: Copy + Ord, T> FairQueue<K, T> {
-    /// The number of items of all keys.
+    /// The total number of queued items.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
@@ -68,13 +68,13 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         self.len == 0
     }
 
-    /// The number of items of one key.
+    /// The number of items queued for `key`.
     #[must_use]
-    pub fn len_of(&self, key: K) -> usize {
+    pub fn queue_len(&self, key: K) -> usize {
         self.queues.get(&key).map_or(0, |queue| queue.items.len())
     }
 
-    /// The key whose turn it is. `None` if there are no items.
+    /// The key to serve next. `None` if there are no items.
     #[must_use]
     pub fn next_key(&self) -> Option<K> {
         self.waiting.first().map(|(_, key)| *key)
@@ -82,8 +82,9 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
 
     /// The oldest item of each key.
     pub fn heads(&self) -> impl Iterator<Item = (K, &T)> {
-        let keys = self.waiting.iter().map(|(_, key)| *key);
-        keys.map(|key| (key, &self.queues[&key].items[0]))
+        self.waiting
+            .iter()
+            .map(|&(_, key)| (key, &self.queues[&key].items[0]))
     }
 
     /// Appends an item to the queue of a key.
@@ -92,17 +93,17 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         self.update(key, |queue| queue.items.push_back(item));
     }
 
-    /// Takes the oldest item of a key, whether it is the key's turn or not.
+    /// Removes the oldest item of `key`, even if another key is next in line.
     pub fn pop(&mut self, key: K) -> Option<T> {
-        self.take(key, VecDeque::pop_front)
+        self.pop_with(key, VecDeque::pop_front)
     }
 
     /// Like [`FairQueue::pop`], for the newest item.
     pub fn pop_newest(&mut self, key: K) -> Option<T> {
-        self.take(key, VecDeque::pop_back)
+        self.pop_with(key, VecDeque::pop_back)
     }
 
-    fn take(&mut self, key: K, pop: fn(&mut VecDeque<T>) -> Option<T>) -> Option<T> {
+    fn pop_with(&mut self, key: K, pop: fn(&mut VecDeque<T>) -> Option<T>) -> Option<T> {
         if let Some((lowest, _)) = self.waiting.first() {
             self.virtual_time = *lowest;
         }
@@ -112,15 +113,15 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
         Some(item)
     }
 
-    /// Counts time that was used for a key, also if its item never had to wait.
-    pub fn charge(&mut self, key: K, took: Duration) {
+    /// Charges processing time to `key`, even if its item was never queued.
+    pub fn charge(&mut self, key: K, elapsed: Duration) {
         let latest = self.virtual_time + DEBT_MAX;
         self.update(key, |queue| {
-            queue.start_tag = latest.min(queue.start_tag + took);
+            queue.start_tag = latest.min(queue.start_tag + elapsed);
         });
     }
 
-    /// Changes the queue of a key, and keeps `waiting` in order.
+    /// Applies `change` to the queue of `key`, and updates its entry in `waiting`.
     fn update<R>(&mut self, key: K, change: impl FnOnce(&mut Queue<T>) -> R) -> R {
         if self.queues.len() > 2 * self.waiting.len() + IDLE_KEYS_MAX {
             self.queues.retain(|_, queue| !queue.items.is_empty());
@@ -148,10 +149,12 @@ impl<K: Copy + Ord, T> FairQueue<K, T> {
 mod tests {
     use super::*;
 
-    /// Serves two keys that always have items, for a second. Returns the milliseconds of each.
+    /// Serves two permanently backlogged keys for one second. Returns the milliseconds that each
+    /// used.
     fn serve(queue: &mut FairQueue<usize, ()>, costs_ms: [u64; 2]) -> [u64; 2] {
         let mut used_ms = [0, 0];
-        (0..2).for_each(|key| queue.push(key, ()));
+        queue.push(0, ());
+        queue.push(1, ());
         while used_ms[0] + used_ms[1] < 1_000 {
             let key = queue.next_key().unwrap();
             queue.push(key, ());
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_that_a_key_had_alone_hardly_counts() {
+    fn uncontended_time_is_charged_only_up_to_the_debt_cap() {
         let mut queue = FairQueue::default();
         queue.charge(0, Duration::from_secs(3_600));
         assert_eq!(serve(&mut queue, [1, 1]), [450, 550]);
@@ -178,7 +181,9 @@ mod tests {
     fn idle_keys_take_bounded_memory() {
         let mut queue = FairQueue::default();
         queue.push(0, ());
-        (1..100_000).for_each(|key| queue.charge(key, ITEM_TIME_MIN));
+        for key in 1..100_000 {
+            queue.charge(key, ITEM_TIME_MIN);
+        }
         assert!(queue.queues.len() <= IDLE_KEYS_MAX + 3);
         assert_eq!(queue.pop(0), Some(()));
     }

@@ -12,7 +12,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// The flow of a client, which is the name of a credential or an address.
+    /// Returns the flow of a client, which is identified by its credential name or its address.
     #[must_use]
     pub fn of(client: &(impl Hash + ?Sized), prefers_backpressure: bool) -> Flow {
         let mut hasher = DefaultHasher::new();

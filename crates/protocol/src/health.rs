@@ -9,20 +9,20 @@ use crate::arbitrary::*;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Symptom {
-    /// Most of its observers in other regions get late responses from it.
+    /// Most observers in other regions get late responses from the node.
     SlowLink,
-    /// It is a latency outlier in its region.
+    /// The node is a latency outlier in its region.
     Slow,
-    /// Other nodes lose their connections to it again and again.
+    /// Peers repeatedly lose their connections to the node.
     Flapping,
-    /// Writes or syncs of its disk make no progress.
+    /// Disk writes or syncs make no progress.
     SyncsHang,
-    /// Reads of its disk take a second or more.
+    /// Disk reads take a second or more.
     ReadsHang,
 }
 
 impl Symptom {
-    /// A sentence for operators, without the full stop.
+    /// Returns a description for operators, without a trailing full stop.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -35,7 +35,7 @@ impl Symptom {
     }
 }
 
-/// A symptom that one node has observed. The more serious suspicion is the greater one.
+/// A symptom that one node has observed. Suspicions are ordered by severity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Suspicion {
@@ -52,6 +52,6 @@ pub struct HealthReport {
     /// The ids of the nodes that the sender suspects, which may include its own.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub suspects: Vec<(u64, Suspicion)>,
-    /// Whether the sender's event loop is saturated. Its latency is no symptom then.
+    /// Whether the sender's event loop is saturated, in which case its latency is not a symptom.
     pub is_saturated: bool,
 }

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// Identifies one generation of a bucket. It is part of every record's key. A drop of the bucket
-/// increases its generation, and so changes the id. If the name is used again, the new bucket
-/// therefore never shows data from before the drop (rule R11).
+/// Identifies one generation of a bucket, and is part of every record's key. Dropping the bucket
+/// increments its generation and thus changes the id, so a bucket that reuses the name never
+/// returns data from before the drop (rule R11).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketId(#[serde(with = "sixteen_bytes")] pub [u8; 16]);
@@ -75,7 +75,7 @@ pub struct VnodeId {
 pub struct RequestId(pub u64);
 
 /// Encodes sixteen bytes as one byte string. MessagePack would write a plain array as sixteen
-/// numbers, which doubles the time to encode a write to a replica.
+/// numbers, which doubles the time to encode a replica write.
 pub(crate) mod sixteen_bytes {
     use serde::{Deserialize, Deserializer, Serializer};
 

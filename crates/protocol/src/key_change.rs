@@ -1,4 +1,4 @@
-//! The unit in which a write travels between replicas.
+//! Per-key deltas, the unit of replication between nodes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::ids::{BucketId, VnodeId};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyChange {
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]

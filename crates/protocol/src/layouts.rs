@@ -14,8 +14,8 @@ use crate::codec;
 use crate::keyspaces::NamedKeyspace;
 use crate::node_set::NodeSet;
 
-/// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
-/// of these by taking the union.
+/// The live layouts that a node knows. This state is monotonic (no fact in it ever becomes false),
+/// so nodes merge it by taking the union.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LiveLayouts {
@@ -23,19 +23,19 @@ pub struct LiveLayouts {
     #[cfg_attr(test, proptest(strategy = "layout()"))]
     pub current: Layout,
     /// The changes to the layouts after `current`, in order. Usually there is at most one. There
-    /// are several if a layout was chosen before the previous change was over.
+    /// are several if a layout was chosen before the previous change finished.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<LayoutChange>,
-    /// The throttle of bootstrap during a layout change.
+    /// The bootstrap throttle for layout changes.
     pub throttle: BootstrapThrottle,
 }
 
-/// The throttle of bootstrap during a layout change. In a merge the greater one wins, because it
-/// was set later.
+/// The bootstrap rate limit during a layout change. The greater value was set later, and wins a
+/// merge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BootstrapThrottle {
-    /// How often the throttle was set.
+    /// The number of times the throttle was set.
     pub number: u64,
     /// The bytes per second that each node may use for bootstrap exchanges. 0 pauses bootstrap.
     /// `None` means that each node uses its own configuration.
@@ -57,7 +57,7 @@ impl LiveLayouts {
         self.changes.last()
     }
 
-    /// All live layouts, the latest last.
+    /// All live layouts, oldest first.
     pub fn all(&self) -> impl DoubleEndedIterator<Item = &Layout> {
         let changes = self.changes.iter().map(|change| &change.chosen.layout);
         std::iter::once(&self.current).chain(changes)
@@ -85,18 +85,18 @@ impl LiveLayouts {
             .any(|change| change.chosen.dead.contains(&node))
     }
 
-    /// Encodes the layouts, as nodes store them. Equal knowledge gives equal bytes.
+    /// Returns the storage encoding, which is canonical: equal states have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::to_bytes(self)
     }
 
-    /// Decodes the bytes of `encode`.
+    /// Decodes the storage encoding.
     ///
     /// # Errors
-    /// A sentence, if the bytes are invalid.
+    /// Returns an error message if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("invalid live layouts: {why}"))
+        codec::from_bytes(bytes).map_err(|error| format!("invalid live layouts: {error}"))
     }
 }
 
@@ -106,8 +106,8 @@ impl LiveLayouts {
 pub struct LayoutChange {
     /// The layout that was chosen.
     pub chosen: ProposedLayout,
-    /// The nodes that have finished bootstrap: each has, for every vnode that it will hold, all
-    /// data that the previous layouts had.
+    /// The nodes that have finished bootstrap: for every vnode assigned to them, they have all data
+    /// from the previous layouts.
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
     pub bootstrapped: NodeSet,
     /// The nodes that know that all nodes have finished bootstrap, and have handed over the vnodes
@@ -128,7 +128,7 @@ impl LayoutChange {
         }
     }
 
-    /// Adds what another node knows about the progress of the same change.
+    /// Merges another node's view of the progress of the same change.
     pub fn merge_progress(&mut self, other: &LayoutChange) {
         self.bootstrapped.merge(other.bootstrapped.clone());
         self.final_sync_done.merge(other.final_sync_done.clone());
@@ -137,8 +137,11 @@ impl LayoutChange {
     /// Whether all nodes of the new layout have finished bootstrap.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        let mut new = self.chosen.layout.nodes().iter();
-        new.all(|n| self.bootstrapped.contains(&n.id))
+        self.chosen
+            .layout
+            .nodes()
+            .iter()
+            .all(|n| self.bootstrapped.contains(&n.id))
     }
 }
 
@@ -148,17 +151,17 @@ impl LayoutChange {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LiveLayoutsSummary {
-    /// As in [`LiveLayouts`].
+    /// The id of [`LiveLayouts::current`].
     pub current: LayoutId,
-    /// As in [`LiveLayouts`].
+    /// The summaries of [`LiveLayouts::changes`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<LayoutChangeSummary>,
-    /// As in [`LiveLayouts`].
+    /// See [`LiveLayouts::throttle`].
     pub throttle: BootstrapThrottle,
 }
 
 impl LiveLayoutsSummary {
-    /// Encodes the names. Equal knowledge gives equal bytes.
+    /// Returns the canonical encoding: equal summaries have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::to_bytes(self)
@@ -169,15 +172,15 @@ impl LiveLayoutsSummary {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LayoutId {
-    /// Its version.
+    /// The layout version.
     pub version: u64,
-    /// The first 8 bytes of its digest. If two nodes have different layouts with the same version,
-    /// which is an error, they send each other the whole layouts.
+    /// The first 8 bytes of the layout's digest. If two nodes have different layouts with the same
+    /// version, which is an error, they exchange the full layouts.
     pub digest: u64,
 }
 
 impl LayoutId {
-    /// The name of a layout.
+    /// Returns the id of a layout.
     #[must_use]
     pub fn of(layout: &Layout) -> Self {
         let digest = layout.digest();
@@ -189,19 +192,19 @@ impl LayoutId {
     }
 }
 
-/// A layout change that contains only the name of the layout.
+/// A [`LayoutChange`] with the layout replaced by its id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LayoutChangeSummary {
     /// The new layout.
     pub to: LayoutId,
-    /// As in [`ProposedLayout`].
+    /// See [`ProposedLayout::dead`].
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
-    /// As in [`LayoutChange`].
+    /// See [`LayoutChange::bootstrapped`].
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
     pub bootstrapped: NodeSet,
-    /// As in [`LayoutChange`].
+    /// See [`LayoutChange::final_sync_done`].
     #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
     pub final_sync_done: NodeSet,
 }
@@ -219,8 +222,7 @@ pub struct ProposedLayout {
     pub dead: BTreeSet<NodeId>,
 }
 
-/// The Paxos state of a node for the choice of one layout version: what it has promised and
-/// accepted.
+/// A node's Paxos acceptor state for one layout version: what it has promised and accepted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Promise {
@@ -233,18 +235,18 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Encodes it, as nodes store it.
+    /// Returns the storage encoding.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::to_bytes(self)
     }
 
-    /// Decodes the bytes of `encode`.
+    /// Decodes the storage encoding.
     ///
     /// # Errors
-    /// A sentence, if the bytes are invalid.
+    /// Returns an error message if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("invalid Paxos promise: {why}"))
+        codec::from_bytes(bytes).map_err(|error| format!("invalid Paxos promise: {error}"))
     }
 }
 
@@ -263,14 +265,15 @@ pub struct Ballot {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum LayoutRequest {
-    /// Merge these layouts into yours, and return yours.
+    /// Asks the receiver to merge these layouts into its own, and to return the result.
     Announce(Box<LiveLayouts>),
-    /// Promise not to accept a lower ballot than this for this version, and return the proposal
-    /// that you have accepted.
+    /// Paxos phase 1: asks the receiver to promise to reject lower ballots for this layout version,
+    /// and to return its accepted proposal.
     Prepare(u64, Ballot),
-    /// Accept this proposal, unless you have promised a higher ballot.
+    /// Paxos phase 2: asks the receiver to accept this proposal, unless it has promised a higher
+    /// ballot.
     Accept(Ballot, Box<ProposedLayout>),
-    /// As `Announce`, but with only the names of the layouts.
+    /// Like `Announce`, but with only the layout ids.
     Summary(Box<LiveLayoutsSummary>),
 }
 
@@ -290,9 +293,9 @@ impl LayoutRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum VoterState {
-    /// It does, or it has recovered them.
+    /// The acceptor has lost no votes, or has recovered them.
     Recovered,
-    /// It may have forgotten a vote. Only a forced change counts its response.
+    /// The acceptor may have forgotten a vote. Only a forced change counts its response.
     Unrecovered,
 }
 
@@ -303,8 +306,8 @@ pub enum LayoutReply {
     /// The layouts that the node knows. The node also replies with this if it cannot accept a
     /// layout of the proposed version.
     State(Box<LiveLayouts>),
-    /// The node has durably promised this ballot. It also returns the newest level that it knows,
-    /// and the proposal that it had accepted, with its ballot.
+    /// The node has durably promised this ballot. It also returns the newest feature level that it
+    /// knows, and the proposal that it had accepted, with its ballot.
     Promised(
         Ballot,
         u32,
@@ -315,12 +318,12 @@ pub enum LayoutReply {
     Accepted(Ballot, VoterState),
     /// The node rejects the proposal, because it has promised this higher ballot.
     Rejected(Ballot),
-    /// The layouts that the node knows, as the reply to `Name`.
+    /// The layouts that the node knows, in reply to [`LayoutRequest::Summary`].
     Summary(Box<LiveLayoutsSummary>),
 }
 
-/// Asks a node to make these nodes the next layout. This is possible even while the last change is
-/// in progress. The nodes then stop bootstrapping for that layout, and bootstrap for the new one.
+/// Asks a node to propose the next layout. This is allowed even while the previous change is in
+/// progress, in which case nodes stop bootstrapping for that layout and bootstrap for the new one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ApplyLayoutRequest {
@@ -340,8 +343,8 @@ pub struct ApplyLayoutRequest {
     /// replicas. With `accept_loss`, a bucket may also lose its last region. It is then read-only,
     /// and the change completes once the bucket is dropped.
     pub override_buckets: bool,
-    /// The level to which the cluster rises. Everything else must stay as it is. `None` keeps the
-    /// level.
+    /// The feature level to which to upgrade the cluster. An upgrade must not change anything else.
+    /// `None` keeps the current level.
     pub feature_level: Option<u32>,
     /// The keyspaces whose replication changes. All others keep theirs.
     #[cfg_attr(test, proptest(strategy = "few_of(alteration())"))]
@@ -370,17 +373,18 @@ pub struct NodeLayoutStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LayoutHistoryEntry {
-    /// Its version.
+    /// The layout version.
     pub version: u64,
-    /// When the node learned of it by its own clock, in seconds since the Unix epoch. 0 if unknown.
+    /// When the node learned of the layout, by its own clock, in seconds since the Unix epoch. 0 if
+    /// unknown.
     pub since_s: u64,
-    /// Its nodes.
+    /// The nodes of the layout.
     #[cfg_attr(test, proptest(strategy = "few_of(spec())"))]
     pub nodes: Vec<NodeSpec>,
     /// The nodes of the previous layout that were declared dead with this change.
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
-    /// Its level.
+    /// The layout's feature level.
     pub feature_level: u32,
     /// See [`Layout::altered_keyspaces`].
     #[cfg_attr(test, proptest(strategy = "altered_keyspaces()"))]
@@ -388,17 +392,17 @@ pub struct LayoutHistoryEntry {
 }
 
 impl LayoutHistoryEntry {
-    /// Encodes it, as nodes store it.
+    /// Returns the storage encoding.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::to_bytes(self)
     }
 
-    /// Decodes the bytes of `encode`.
+    /// Decodes the storage encoding.
     ///
     /// # Errors
-    /// A sentence, if the bytes are invalid.
+    /// Returns an error message if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        codec::from_bytes(bytes).map_err(|why| format!("invalid past layout: {why}"))
+        codec::from_bytes(bytes).map_err(|error| format!("invalid past layout: {error}"))
     }
 }

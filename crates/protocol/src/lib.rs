@@ -3,7 +3,7 @@
 //!
 //! Clients send a [`Request`] and get a [`Response`], over QUIC or through the HTTP gateway. A
 //! coordinator sends a [`ReplicaRequest`] to its replicas and gets a [`ReplicaReply`] from each.
-//! [`Message`] is any of these with its request id. It encodes and decodes them.
+//! [`Message`] wraps any of these with its request id, and implements the wire encoding.
 
 #[cfg(test)]
 mod arbitrary;
@@ -70,14 +70,14 @@ pub use certificates::{
 pub use consensus::{
     AcceptorReport, AcceptorRow, ConsensusRequest, LogEntry, Phase, Proposal, ProposalVersion, Vote,
 };
-pub use coverage::{KeyspaceCoverage, last_region_text};
+pub use coverage::{KeyspaceCoverage, last_region_message};
 pub use error_details::{
     BlockedChange, BucketMismatch, BucketRequirement, ChangeBlocker, MissingBucketCause,
     MissingResource, with_hint,
 };
 pub use expiry::{
-    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
-    parse_timestamp, span_text, timestamp_text, ttl_text,
+    CLOCK_SKEW_MAX, ExpirySpec, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, format_seconds,
+    format_timestamp, format_ttl, parse_duration, parse_timestamp,
 };
 pub use explanation::{
     BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,

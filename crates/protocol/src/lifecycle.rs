@@ -40,7 +40,7 @@ impl LifecycleState {
         }
     }
 
-    /// Why a node is in this state.
+    /// Returns a human-readable reason why a node is in this state.
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {

@@ -17,8 +17,8 @@ use crate::value::LiveValue;
 pub const LIST_KEYS_MAX: u32 = 10_000;
 /// The default number of keys in one response.
 pub const LIST_KEYS_DEFAULT: u32 = 1_000;
-/// The maximum size of the values in one response, in bytes. A page of larger values is shorter
-/// than the client asked for. It has one key at least.
+/// The maximum total size of the values in one response, in bytes. A page that reaches it has fewer
+/// keys than requested, but at least one.
 pub const LIST_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Lists the keys of a bucket that have a live value, in byte order or in reverse.
@@ -27,28 +27,27 @@ pub const LIST_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub struct ListRequest {
     /// The bucket's name.
     pub bucket: String,
-    /// Only keys with this prefix.
+    /// List only keys with this prefix.
     pub prefix: String,
-    /// Only this key and greater ones.
+    /// The inclusive lower bound of the key range.
     pub start: Option<String>,
-    /// Only keys less than this one.
+    /// The exclusive upper bound of the key range.
     pub end: Option<String>,
-    /// Whether the greatest key comes first.
+    /// Whether to list in descending order.
     pub reverse: bool,
-    /// Only keys that come after this one in the order of the listing.
+    /// The pagination cursor: list only keys that follow this one in listing order.
     pub after: Option<String>,
-    /// At most this many, from 1 to [`LIST_KEYS_MAX`].
+    /// The maximum number of keys to return, from 1 to [`LIST_KEYS_MAX`].
     pub limit: u32,
-    /// The page ends once its values have this size together, in bytes. 0 stands for the maximum,
+    /// The page ends once its values total this many bytes. 0 selects the maximum,
     /// [`LIST_VALUE_BYTES_MAX`].
     pub bytes_max: u32,
     /// Only `r` and `pr` are used: how many replicas of each partition must respond.
     pub options: Options,
-    /// Only keys of this partition. `None` for all keys.
+    /// Restricts the listing to one partition. `None` for all partitions.
     #[cfg_attr(test, proptest(strategy = "maybe(partition())"))]
     pub partition: Option<Partition>,
-    /// Whether to return the content of each key, too. It is what a strict get with the same `r`
-    /// and `pr` returns.
+    /// Whether to return each key's content too, as a strict get with the same `r` and `pr` would.
     pub values: bool,
 }
 
@@ -62,11 +61,11 @@ pub struct Listing {
     /// The `after` of the next request. `None` if there are no more keys. A page that is not the
     /// last may still have fewer keys than requested, or none.
     pub next: Option<String>,
-    /// For each key, a hash of the writes whose values it shows. If two responses have the same
-    /// hash for a key, its content is the same.
+    /// For each key, a hash of the dots of its visible values. If two responses have the same hash
+    /// for a key, its content is the same.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub versions: Vec<u64>,
-    /// The content of each key, if the client asked for it.
+    /// The content of each key, if requested.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub contents: Vec<KeyContent>,
 }
@@ -111,7 +110,7 @@ pub struct TypedValue {
 }
 
 impl KeyContent {
-    /// The context that names exactly this content.
+    /// The causal context of this content.
     #[must_use]
     pub fn context(&self) -> &Bytes {
         match self {
@@ -140,20 +139,20 @@ pub struct ScanRequest {
     /// The keyspace of the vnodes.
     #[cfg_attr(test, proptest(strategy = "keyspace()"))]
     pub keyspace: KeyspaceId,
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The bucket's kind, because it determines which records count as having a value.
     pub kind: BucketKind,
     /// The partitions, as a bitmap: bit `p % 8` of byte `p / 8` stands for partition `p`.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub partitions: Bytes,
-    /// Only this key and greater ones.
+    /// The inclusive lower bound of the key range.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub from: Bytes,
-    /// Only keys less than this one. `None` if there is no upper bound.
+    /// The exclusive upper bound of the key range, if any.
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub to: Option<Bytes>,
-    /// Whether to begin with the greatest key.
+    /// Whether to scan in descending order.
     pub reverse: bool,
     /// The approximate number of keys to return.
     pub limit: u32,
@@ -161,12 +160,12 @@ pub struct ScanRequest {
     pub bytes_max: u32,
     /// Whether to return the records.
     pub records: bool,
-    /// Keys that some replica has listed, in the order of the listing. The reply also has their
-    /// records if they show no value here, with the digest 0. The coordinator merges the replies,
-    /// and needs the tombstones of values that another replica still has.
+    /// Keys that some replica has listed, in listing order. The reply includes their records even
+    /// if they have no visible value here, with digest 0. The coordinator merges the replies, and
+    /// needs the tombstones of values that another replica still has.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
-    /// Whether the client asks for a [superseded](crate::SupersededGenerations) generation.
+    /// Whether the client requested a [superseded](crate::SupersededGenerations) generation.
     /// Otherwise, the replica refuses to scan one.
     pub superseded: bool,
     /// Whether a replica that may have lost acknowledged writes must reject the scan, as for

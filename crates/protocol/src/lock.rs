@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// The valid leases, in milliseconds: one second to one day.
+/// The range of valid lease durations, in milliseconds: one second to one day.
 pub const LOCK_LEASE_MS: RangeInclusive<u32> = 1_000..=86_400_000;
-/// The lease of a client that sets none, in milliseconds.
+/// The default lease duration, in milliseconds.
 pub const LOCK_LEASE_MS_DEFAULT: u32 = 15_000;
 /// The maximum length of a client's id and of its name, in bytes.
 pub const LOCK_NAME_BYTES_MAX: usize = 128;
@@ -21,7 +21,7 @@ pub const LOCK_WAITERS_MAX: usize = 256;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LockClient {
-    /// A random text that identifies one acquisition, including its retries.
+    /// A random string that identifies one acquisition, including its retries.
     pub id: String,
     /// The name that other clients see in errors, such as a host name and a process id.
     pub name: String,
@@ -37,7 +37,7 @@ pub enum LockOperation {
     Acquire {
         /// The caller.
         client: LockClient,
-        /// Whether the caller joins the queue otherwise.
+        /// Whether the caller joins the queue if the lock is busy.
         waits: bool,
     },
     /// Restarts the lease of the holder with this id.
@@ -77,9 +77,9 @@ impl LockOperation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum LockOutcome {
-    /// The caller holds the lock. Its lease counts from before it sent the request.
+    /// The caller holds the lock. It must measure the lease from before it sent the request.
     Acquired {
-        /// Greater than the token of each earlier holder, and less than that of each later one.
+        /// The fencing token, which strictly increases from one holder to the next.
         token: u64,
     },
     /// Another client is ahead of the caller.
@@ -98,8 +98,8 @@ pub struct LockContention {
     pub holder: String,
     /// The id of the client directly ahead. `None` if the caller is not in the queue.
     pub predecessor: Option<String>,
-    /// When to repeat the request at the latest, in milliseconds: to stay in the queue, or because
-    /// the predecessor's lease may have ended.
+    /// The maximum delay before the caller must retry, in milliseconds, either to keep its place in
+    /// the queue or because the predecessor's lease may have expired.
     pub retry_after_ms: u32,
 }
 
@@ -117,7 +117,7 @@ impl LockRecord {
     /// The JSON of a valid record is smaller than this, even if all its characters are escaped.
     pub const BYTES_MAX: usize = LOCK_WAITERS_MAX * 5 * LOCK_NAME_BYTES_MAX;
 
-    /// The holder, and then the waiters.
+    /// Iterates over the holder and then the waiters.
     pub fn clients(&self) -> impl Iterator<Item = &LockClient> {
         self.holder.iter().chain(&self.waiters)
     }

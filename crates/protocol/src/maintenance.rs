@@ -29,32 +29,33 @@ pub const ROOTS_MAX: usize = 1024;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum MaintenanceRequest {
-    /// The number of the sender's last commit. Store it, and return the greatest number that the
-    /// sender reported before its latest start (rule R2).
+    /// Reports the sender's last commit number. The receiver stores it, and returns the greatest
+    /// number that the sender reported before its latest restart (rule R2).
     CommitReport(CommitReport),
-    /// Return the root hash of a vnode's Merkle tree. If the sender is recovering, also return the
-    /// dots that the vnode has seen.
+    /// Requests the root hash of a vnode's Merkle tree. A recovering sender also requests the dots
+    /// that the vnode has seen.
     Root(RootRequest),
-    /// Return the hashes or keys in these ranges of a vnode's Merkle tree.
+    /// Requests the hashes or keys in these ranges of a vnode's Merkle tree.
     Parts(TreeRangesRequest),
-    /// Return the tombstones of a vnode, from a given position on.
+    /// Requests a page of a vnode's tombstones.
     Tombstones(TombstonesRequest),
-    /// Merge these records into yours, and return the merged records.
+    /// Asks the receiver to merge these records into its own, and to return the results.
     Reconcile(ReconcileRequest),
-    /// Return what you know about these dots (rule R3).
+    /// Requests the status of these dots, for a missing-value check (rule R3).
     DotStatuses(DotStatusRequest),
-    /// Merge these tombstones, and return the ones that you have stored durably and are ready to
-    /// purge.
+    /// Asks the receiver to merge these tombstones, and to return those that it has stored durably
+    /// and is ready to purge.
     ConfirmTombstones(VnodeTombstones),
-    /// Every replica has these tombstones. Purge them.
+    /// Asks the receiver to purge these tombstones, which every replica has confirmed.
     PurgeTombstones(VnodeTombstones),
-    /// Exchange with every other replica of this vnode now, because a client requested it.
+    /// Asks the receiver to run anti-entropy with every other replica of this vnode now, on behalf
+    /// of a client.
     Repair(VnodeId),
-    /// Return the root hashes of the Merkle trees of these vnodes. At most [`ROOTS_MAX`].
+    /// Requests the Merkle root hashes of up to [`ROOTS_MAX`] vnodes.
     Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<VnodeId>),
-    /// Return the next records of a vnode, in the order of your disk.
+    /// Requests the next records of a vnode, in storage order.
     Stream(StreamRequest),
-    /// Return what a node needs after it has started empty, or has lost state.
+    /// Requests the cluster state that a node needs after starting empty or losing state.
     Handshake(HandshakeRequest),
 }
 
@@ -78,7 +79,7 @@ impl MaintenanceRequest {
         }
     }
 
-    /// Its size on the wire in bytes, without the parts that every message has. This encodes it.
+    /// Returns the encoded size in bytes, excluding the message envelope. This encodes the request.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         codec::to_bytes(self).len() as u64
@@ -86,7 +87,7 @@ impl MaintenanceRequest {
 }
 
 impl MaintenanceReply {
-    /// Its size on the wire in bytes, without the parts that every message has. This encodes it.
+    /// Returns the encoded size in bytes, excluding the message envelope. This encodes the reply.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         codec::to_bytes(self).len() as u64
@@ -97,26 +98,26 @@ impl MaintenanceReply {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct CommitReport {
-    /// A random number that identifies this open of the store.
+    /// A random session id, chosen each time the store is opened.
     pub open: u128,
     /// The number of the last commit that the store had when it was opened.
     pub base: u64,
     /// The number of the last commit that is durable enough to be acknowledged.
     pub number: u64,
-    /// A hash of what the sender knows about layouts. Equal knowledge gives equal hashes.
+    /// A hash of the sender's live layouts. Equal states have equal hashes.
     pub layouts: u64,
     /// The sender's clock, in milliseconds since the Unix epoch. 0 if unknown.
     pub clock_ms: u64,
     /// The id of the secret with which the sender authenticates contexts. Equal secrets have equal
     /// ids.
     pub secret: u32,
-    /// If the sender's disk is nearly full: how many bytes are free, and how many must be.
+    /// The free bytes and the required free bytes, if the sender's disk is nearly full.
     pub full: Option<(u64, u64)>,
     /// The gray failures that the sender observes. `None` if it has nothing to report.
     pub health: Option<HealthReport>,
-    /// How often the sender has lost its connection to the receiver since its start.
+    /// The number of times the sender has lost its connection to the receiver since startup.
     pub disconnects: u64,
-    /// Whether a majority of clocks contradicts that of the sender.
+    /// Whether the sender's clock disagrees with a majority of the clocks.
     pub is_outvoted: bool,
 }
 
@@ -130,7 +131,7 @@ pub struct HandshakeRequest {
     pub buckets_digest: u128,
 }
 
-/// What a peer knows of the cluster, and of the sender of a [`HandshakeRequest`].
+/// A peer's view of the cluster and of the sender of a [`HandshakeRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct HandshakeResponse {
@@ -158,7 +159,8 @@ pub struct RootRequest {
     /// Whether to return the dots that the vnode has seen. The sender has lost state and adopts
     /// them.
     pub seen: bool,
-    /// Asks for the acceptor state of a linearizable vnode. The sender has this proposal already.
+    /// If set, also requests the acceptor state of a linearizable vnode. The value is the proposal
+    /// version that the sender already has.
     pub acceptor: Option<ProposalVersion>,
 }
 
@@ -196,7 +198,8 @@ pub struct StreamRequest {
     /// The position from which to continue: partition, bucket and key. Empty for the beginning.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub from: Bytes,
-    /// Decline if your vnode has fewer keys than this. 0 once the stream has begun.
+    /// The receiver declines to stream if its vnode has fewer keys than this. 0 once the stream has
+    /// begun.
     pub keys_min: u64,
 }
 
@@ -210,17 +213,17 @@ pub struct StreamPage {
     /// The position from which to continue. `None` at the end.
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub next: Option<Bytes>,
-    /// The number of keys of the sender's vnode, to show the progress. 0 if unknown.
+    /// The number of keys in the sender's vnode, for progress reporting. 0 if unknown.
     pub keys: u64,
 }
 
-/// Sends records, and asks for the merged ones.
+/// Sends records to merge, and requests the merged results.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ReconcileRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// At most [`MAINTENANCE_KEYS_MAX`].
+    /// The sender's records, at most [`MAINTENANCE_KEYS_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
     /// Whether the exchange is routine, so that an overloaded node may defer it.
@@ -231,7 +234,7 @@ pub struct ReconcileRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyRecord {
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
@@ -241,13 +244,13 @@ pub struct KeyRecord {
     pub record: Bytes,
 }
 
-/// Asks what a replica knows about some dots of one key.
+/// Requests a replica's status for some dots of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct DotStatusRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
@@ -263,7 +266,7 @@ pub struct DotStatusRequest {
 pub struct VnodeTombstones {
     /// The vnode.
     pub vnode: VnodeId,
-    /// At most [`MAINTENANCE_KEYS_MAX`].
+    /// The tombstones per key, for at most [`MAINTENANCE_KEYS_MAX`] keys.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keys: Vec<KeyTombstones>,
 }
@@ -272,7 +275,7 @@ pub struct VnodeTombstones {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyTombstones {
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
@@ -290,14 +293,14 @@ pub struct KeyTombstones {
 pub enum MaintenanceReply {
     /// The reply to a [`CommitReport`].
     Known {
-        /// The greatest commit number that the sender's store reported in any earlier open. 0 if
-        /// there is none.
+        /// The greatest commit number that the sender reported before it last opened its store. 0
+        /// if there is none.
         commit: u64,
         /// The replying node's clock, in milliseconds since the Unix epoch. 0 if unknown.
         clock_ms: u64,
     },
-    /// The root hash of the vnode's Merkle tree, and what else was requested: the dots that the
-    /// vnode has seen, and the state of its acceptor.
+    /// The root hash of the vnode's Merkle tree and, if requested, the dots that the vnode has seen
+    /// and its acceptor state.
     Root(
         u128,
         #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))] Option<Bytes>,
@@ -330,12 +333,12 @@ pub enum MaintenanceReply {
     Handshake(HandshakeResponse),
 }
 
-/// The contents of a range.
+/// The contents of a Merkle tree range.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum RangeSummary {
-    /// For a range with more than [`RANGE_KEYS_MAX`] keys: the hashes of its 256 parts, without the
-    /// empty ones.
+    /// For a range with more than [`RANGE_KEYS_MAX`] keys: the hashes of its 256 subranges,
+    /// omitting empty ones.
     Hashes(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<(u8, u128)>),
     /// All keys of the range.
     Keys(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyDigest>),
@@ -345,7 +348,7 @@ pub enum RangeSummary {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyDigest {
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
@@ -371,23 +374,24 @@ pub struct DotStatuses {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum DotStatus {
-    /// The value is live here, and the vnode is intact: it certainly has all its data.
+    /// The value is live on this replica, and the vnode is intact, so it is known to have all its
+    /// data.
     Live,
-    /// The value is live here, but the vnode is not intact. It may be bootstrapping, or recovering
-    /// lost state.
+    /// The value is live on this replica, but the vnode is not intact. It may be bootstrapping, or
+    /// recovering lost state.
     LiveUnsure,
-    /// There is a tombstone for the value here.
+    /// This replica has a tombstone for the value.
     Removed,
-    /// The value was here, and is not here now.
+    /// This replica once stored the value, but no longer has it.
     Missing,
-    /// This replica does not know.
+    /// This replica cannot determine the value's status.
     Unknown,
-    /// The value was never here. A replica from which this one was bootstrapped had seen it, and
-    /// did not have it any more.
+    /// This replica never stored the value. One of its bootstrap sources had seen the value but no
+    /// longer had it.
     BootstrappedWithout,
-    /// The value was never here, this replica has lost no state, and no replica from which it was
-    /// bootstrapped had seen the value.
+    /// This replica never stored the value and has lost no state, and none of its bootstrap sources
+    /// had seen the value.
     Unseen,
-    /// The record of the key is corrupt here.
+    /// This replica's record of the key is corrupt.
     Corrupt,
 }

@@ -28,11 +28,12 @@ use crate::response::{Rejection, Response};
 use crate::trace::Trace;
 use crate::value::Value;
 
-/// The number of the format of all rows and messages. It is in the file `FORMAT` of each data
-/// directory, and in the handshake. A node rejects a directory or a peer with any other number.
+/// The version of the storage and wire formats. It is stored in the `FORMAT` file of each data
+/// directory, and sent in the handshake. A node rejects a directory or a peer with any other
+/// version.
 ///
-/// **Until the first release, raise it whenever a row or a message changes.** From then on, it
-/// stays, and feature levels gate each change, because a rolling upgrade needs equal numbers.
+/// **Until the first release, increment it whenever a row or a message changes.** After that it is
+/// frozen, and feature levels gate each change, because a rolling upgrade needs equal versions.
 pub const FORMAT: u32 = 21;
 
 /// The header of every request.
@@ -49,7 +50,7 @@ pub struct Header {
     /// again.
     pub forwarded: bool,
     /// Whether all reachable primaries have rejected this forwarded linearizable request. A primary
-    /// that has only stepped aside for the others then serves it.
+    /// that had merely deferred to the others then serves it.
     pub is_last_resort: bool,
     /// The trace that the request belongs to.
     pub trace: Option<Trace>,
@@ -62,13 +63,13 @@ pub struct Header {
     /// such as `quorate cluster join`, or it reads the credentials for a node. Only such requests
     /// may access buckets whose names begin with [`RESERVED_PREFIX`](crate::RESERVED_PREFIX).
     pub is_admin: bool,
-    /// The credentials that the request has passed: that of the end user, then that of a gateway.
-    /// Each hop appends the one that it has checked, and the limits of all of them apply. Empty
-    /// for gets and listings, and without authentication.
+    /// The credentials that authenticated the request: the end user's, then a gateway's. Each hop
+    /// appends the one that it has checked, and the limits of all of them apply. Empty for gets and
+    /// listings, and without authentication.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub principals: Vec<Principal>,
-    /// Whether the value of this get counts against the memory limit for the responses of the
-    /// frontends. The node's driver sets this field, which is not part of the wire format.
+    /// Whether the value of this get counts against the frontends' response memory limit. The
+    /// node's driver sets this field, which is not part of the wire format.
     #[serde(skip)]
     #[cfg_attr(test, proptest(value = "false"))]
     pub uses_response_memory: bool,
@@ -87,39 +88,41 @@ impl Header {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum ReplicaRequest {
-    /// Merge this record into yours, and reply once it is as durable as requested.
+    /// Merges records into the replica's own. It replies once they are as durable as requested.
     Merge(MergeRequest),
-    /// Return your record of a key.
+    /// Requests the replica's record of a key.
     Read(ReadRequest),
-    /// Return keys of some of your partitions.
+    /// Requests a range of keys from some of the receiver's partitions.
     Scan(ScanRequest),
-    /// Merge this entry into your bucket table, and return the merged entry once it is on disk.
+    /// Merges this entry into the receiver's bucket table. It returns the merged entry once that is
+    /// on disk.
     Bucket(Box<BucketEntry>),
-    /// Return your bucket table, unless it has this digest.
+    /// Requests the receiver's bucket table, unless its digest matches.
     Buckets(BucketsRequest),
-    /// Return your status.
+    /// Requests the receiver's status.
     Status,
     /// Background maintenance between replicas.
     Maintenance(Box<MaintenanceRequest>),
     /// A message about layouts.
     Layout(Box<LayoutRequest>),
-    /// Let the sender coordinate these exclusive writes. Reply when your own ones have ended, and
-    /// ask the sender before you begin the next one.
+    /// Requests write ownership for the sender. The receiver replies once its own exclusive writes
+    /// have finished, and must request ownership back before it begins another.
     Ownership(OwnershipId),
-    /// The sender is about to stop. Forward no more requests to it, and reply when it has responded
-    /// to the earlier ones.
+    /// Announces that the sender is shutting down. The receiver stops forwarding requests to it,
+    /// and replies once the earlier ones have been answered.
     Stopping,
-    /// Vote as an acceptor of a linearizable vnode.
+    /// A Paxos request to an acceptor of a linearizable vnode.
     Consensus(Box<ConsensusRequest>),
 }
 
-/// Names the exclusive writes that only one replica at a time coordinates.
+/// Identifies a scope of write ownership: the exclusive writes that only one replica at a time may
+/// coordinate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct OwnershipId {
-    /// The vnode of their keys.
+    /// The vnode that holds the keys.
     pub vnode: VnodeId,
-    /// Whether their buckets have `local_conditions`. Then each region has its own owner.
+    /// Whether the buckets use `local_conditions`, in which case each region has its own owner.
     pub is_local: bool,
 }
 
@@ -137,7 +140,7 @@ pub struct BucketsRequest {
 pub struct MergeRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// The changes, one for each key. The replica stores all of them in one step.
+    /// The changes, one per key. The replica stores them atomically.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<KeyChange>,
     /// Whether the replica must sync the changes to disk before it replies, regardless of its own
@@ -156,7 +159,7 @@ pub struct MergeRequest {
 }
 
 impl MergeRequest {
-    /// Merges a record into the one of this key. No request waits for it.
+    /// Creates a background merge for one key, which no request waits for.
     #[must_use]
     pub fn new(vnode: VnodeId, bucket: BucketId, key: Bytes, record: Bytes) -> Self {
         let change = KeyChange {
@@ -164,12 +167,12 @@ impl MergeRequest {
             key,
             record,
         };
-        MergeRequest::of_changes(vnode, vec![change])
+        MergeRequest::from_changes(vnode, vec![change])
     }
 
     /// Like [`MergeRequest::new`], for several keys.
     #[must_use]
-    pub fn of_changes(vnode: VnodeId, changes: Vec<KeyChange>) -> Self {
+    pub fn from_changes(vnode: VnodeId, changes: Vec<KeyChange>) -> Self {
         MergeRequest {
             vnode,
             changes,
@@ -183,8 +186,10 @@ impl MergeRequest {
     /// The size of the keys and records, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let sizes = self.changes.iter().map(|c| c.key.len() + c.record.len());
-        sizes.sum()
+        self.changes
+            .iter()
+            .map(|c| c.key.len() + c.record.len())
+            .sum()
     }
 }
 
@@ -192,8 +197,8 @@ impl MergeRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Route {
-    /// Whether no request waits for this copy. If so, it may be sent after other messages, or
-    /// dropped on a slow link.
+    /// Whether this is a background merge that no request waits for. If so, it may be sent after
+    /// other messages, or dropped on a slow link.
     pub may_wait: bool,
     /// Whether the coordinator needs no acknowledgement. If so, the receiver replies only if it
     /// rejects the merge.
@@ -214,12 +219,12 @@ pub struct Route {
 pub struct ReadRequest {
     /// The vnode.
     pub vnode: VnodeId,
-    /// The bucket, in one of its generations.
+    /// The bucket id, including its generation.
     pub bucket: BucketId,
     /// The key.
     #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
-    /// Whether the digest is enough for the coordinator.
+    /// Whether to return only the record's digest.
     pub digest_only: bool,
     /// Whether the read needs more than one replica, or belongs to a session. If so, a replica
     /// responds only once it knows that it has lost no state.
@@ -250,7 +255,7 @@ pub enum ReplicaReply {
     Record(#[cfg_attr(test, proptest(strategy = "bytes()"))] Bytes),
     /// The digest of the record's live dots.
     Digest(#[serde(with = "crate::ids::sixteen_bytes")] [u8; 16]),
-    /// The replica did nothing, for this reason.
+    /// The replica rejected the request and changed nothing.
     Rejected(Rejection),
     /// The keys of a scan.
     Scanned(ScanPage),
@@ -266,11 +271,10 @@ pub enum ReplicaReply {
     Layout(Box<LayoutReply>),
     /// The record lacks some of the `known_dots` of the read.
     Incomplete {
-        /// As in [`ReplicaReply::Record`].
+        /// The encoded record, as in [`ReplicaReply::Record`].
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         record: Bytes,
-        /// The dots of the missing values that this replica once had and does not have now, as an
-        /// encoded set.
+        /// The dots of the missing values that this replica once stored, as an encoded set.
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         removed: Bytes,
     },
@@ -290,7 +294,7 @@ pub enum ReplicaReply {
     SameRecord,
 }
 
-/// Every message of the protocol, except those about certificates: those are
+/// A protocol message. Certificate renewal uses the separate
 /// [`CertificateMessage`](crate::CertificateMessage).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -303,18 +307,17 @@ pub enum Message {
     Replica(RequestId, Header, ReplicaRequest),
     /// The reply to a replica request. Only nodes send it.
     Reply(RequestId, ReplicaReply),
-    /// The sender does not wait any more for the responses to these [`Message::Request`]s. The
-    /// receiver ends them without a response.
+    /// Cancels these [`Message::Request`]s. The receiver ends them without a response.
     Abandon(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<RequestId>),
 }
 
-/// Why bytes are not a message of this version.
+/// An error from decoding a message.
 #[derive(Debug, Error)]
 pub enum DecodeError {
     /// The frame is empty.
     #[error("empty frame")]
     Empty,
-    /// This version has no such kind of message.
+    /// The message kind is unknown to this version.
     #[error("unknown message kind {0}")]
     Kind(u8),
     /// A client sent a message that only nodes may send.
@@ -330,7 +333,7 @@ pub enum DecodeError {
     },
 }
 
-/// The kinds of messages that have no row in `messages!`, or that other code must know.
+/// The message kinds that have no row in `messages!`, or that other code refers to.
 pub(crate) mod kind {
     pub(crate) const CERTIFICATE: u8 = 13;
     pub(crate) const CERTIFICATE_RESPONSE: u8 = 14;
@@ -351,10 +354,10 @@ pub(crate) mod kind {
 /// becomes this arm of `encode_message`, and this arm of `decode_message`:
 ///
 /// ```text
-/// Message::Request(id, header, Request::Get(get)) => body(2, hint, &(id, header, get)),
+/// Message::Request(id, header, Request::Get(get)) => encode_body(2, hint, &(id, header, get)),
 ///
 /// 2 => {
-///     let (id, header, get) = parse(kind, rest)?;
+///     let (id, header, get) = decode_body(kind, rest)?;
 ///     Ok(Message::Request(id, header, Request::Get(get)))
 /// }
 /// ```
@@ -365,7 +368,7 @@ macro_rules! messages {
         /// Encodes a message. `hint` is the size of its large fields.
         fn encode_message(message: &Message, hint: usize) -> Bytes {
             match message {
-                $(Message::$variant($($content)*) => body($kind, hint, &($($field,)*)),)*
+                $(Message::$variant($($content)*) => encode_body($kind, hint, &($($field,)*)),)*
             }
         }
 
@@ -373,7 +376,7 @@ macro_rules! messages {
         fn decode_message(kind: u8, rest: &[u8]) -> Result<Message, DecodeError> {
             match kind {
                 $($kind => {
-                    let ($($field,)*) = parse(kind, rest)?;
+                    let ($($field,)*) = decode_body(kind, rest)?;
                     Ok(Message::$variant($($content)*))
                 })*
                 _ => Err(DecodeError::Kind(kind)),
@@ -383,7 +386,7 @@ macro_rules! messages {
 }
 
 messages! {
-    // Clients may send only these. `is_of_client` lists their kinds too.
+    // Clients may send only these. Keep `is_client_kind` in sync with their kinds.
     1 (id, header, write) => Message::Request(id, header, Request::Write(write));
     2 (id, header, get) => Message::Request(id, header, Request::Get(get));
     3 (ids) => Message::Abandon(ids);
@@ -407,24 +410,26 @@ messages! {
     17 (id, header, read) => Message::Replica(id, header, ReplicaRequest::Read(read));
     18 (id, header, scan) => Message::Replica(id, header, ReplicaRequest::Scan(scan));
     19 (id, header, entry) => Message::Replica(id, header, ReplicaRequest::Bucket(entry));
-    20 (id, header, asked) => Message::Replica(id, header, ReplicaRequest::Buckets(asked));
+    20 (id, header, request) => Message::Replica(id, header, ReplicaRequest::Buckets(request));
     21 (id, header) => Message::Replica(id, header, ReplicaRequest::Status);
-    22 (id, header, asked) => Message::Replica(id, header, ReplicaRequest::Maintenance(asked));
+    22 (id, header, request) => Message::Replica(id, header, ReplicaRequest::Maintenance(request));
     23 (id, header, layout) => Message::Replica(id, header, ReplicaRequest::Layout(layout));
     24 (id, header, owned) => Message::Replica(id, header, ReplicaRequest::Ownership(owned));
     25 (id, header) => Message::Replica(id, header, ReplicaRequest::Stopping);
 
-    26 (id, header, asked) => Message::Replica(id, header, ReplicaRequest::Consensus(asked));
+    26 (id, header, request) => Message::Replica(id, header, ReplicaRequest::Consensus(request));
     31 (id, reply) => Message::Reply(id, reply);
 }
 
-/// Whether this is a kind of [`Message::Replica`] or [`Message::Reply`], also in later versions.
-fn is_between_nodes(kind: u8) -> bool {
+/// Whether `kind` is in the ranges reserved for [`Message::Replica`] and [`Message::Reply`],
+/// including future ones.
+fn is_peer_kind(kind: u8) -> bool {
     matches!(kind, 16..=31 | 128..)
 }
 
-/// Whether this is a kind of [`Message::Request`] or [`Message::Abandon`], also in later versions.
-fn is_of_client(kind: u8) -> bool {
+/// Whether `kind` is in the ranges reserved for [`Message::Request`] and [`Message::Abandon`],
+/// including future ones.
+fn is_client_kind(kind: u8) -> bool {
     matches!(kind, 1..=12 | 32..=127)
 }
 
@@ -450,12 +455,13 @@ impl Message {
             Message::Response(_, response) => response.large_bytes(),
             Message::Replica(_, _, request) => match request {
                 ReplicaRequest::Merge(merge) => merge.bytes() + 24 * merge.changes.len(),
-                ReplicaRequest::Consensus(asked) => asked.bytes() + 32 * asked.changes().count(),
+                ReplicaRequest::Consensus(paxos) => paxos.bytes() + 32 * paxos.changes().count(),
                 ReplicaRequest::Maintenance(maintenance) => match &**maintenance {
-                    MaintenanceRequest::Reconcile(reconcile) => {
-                        let sizes = reconcile.records.iter();
-                        sizes.map(|r| r.key.len() + r.record.len() + 32).sum()
-                    }
+                    MaintenanceRequest::Reconcile(reconcile) => reconcile
+                        .records
+                        .iter()
+                        .map(|r| r.key.len() + r.record.len() + 32)
+                        .sum(),
                     _ => 0,
                 },
                 _ => 0,
@@ -464,20 +470,21 @@ impl Message {
                 ReplicaReply::Record(record) | ReplicaReply::Incomplete { record, .. } => {
                     record.len()
                 }
-                ReplicaReply::Scanned(scanned) => {
-                    let entries = scanned.entries.iter();
-                    entries.map(|e| e.key.len() + e.record.len() + 20).sum()
-                }
+                ReplicaReply::Scanned(scanned) => scanned
+                    .entries
+                    .iter()
+                    .map(|e| e.key.len() + e.record.len() + 20)
+                    .sum(),
                 _ => 0,
             },
             Message::Abandon(ids) => ids.len() * size_of::<RequestId>(),
         }
     }
 
-    /// Checks that nodes accept an encoded request from a client.
+    /// Checks that an encoded client request is within the limit that nodes accept.
     ///
     /// # Errors
-    /// A sentence, if it has more than [`REQUEST_VALUES_MAX`] values.
+    /// Returns an error message if it has more than [`REQUEST_VALUES_MAX`] values.
     pub fn check_request(frame: &[u8]) -> Result<(), String> {
         bounded::check(frame.get(1..).unwrap_or_default(), REQUEST_VALUES_MAX)
     }
@@ -489,7 +496,7 @@ impl Message {
     /// As [`Message::decode`].
     pub fn decode_request(frame: &[u8]) -> Result<Self, DecodeError> {
         let kind = *frame.first().ok_or(DecodeError::Empty)?;
-        if !is_of_client(kind) {
+        if !is_client_kind(kind) {
             return Err(DecodeError::OnlyForNodes(kind));
         }
         Message::check_request(frame).map_err(|why| DecodeError::Body { kind, why })?;
@@ -509,16 +516,18 @@ impl Message {
     #[must_use]
     pub fn request_id(head: &[u8]) -> Option<RequestId> {
         let (&kind, rest) = head.split_first()?;
-        let id = codec::first_number(rest).filter(|_| is_of_client(kind));
-        id.map(RequestId)
+        if !is_client_kind(kind) {
+            return None;
+        }
+        codec::first_number(rest).map(RequestId)
     }
 
-    /// The failure of the one request to which an unreadable frame belongs. A later version may
-    /// have sent the frame, and other requests on the same connection continue.
+    /// Returns a message that fails only the request to which an undecodable frame belongs. A later
+    /// version may have sent the frame, so other requests on the same connection continue.
     ///
-    /// If the frame is a request, the receiver rejects it with this message. If it is a response,
-    /// the receiver takes this message in its place. `None` if the frame belongs to no request.
-    /// Then the peer does not speak this protocol, and the receiver should close the connection.
+    /// If the frame is a request, the receiver replies with this message. If it is a response, the
+    /// receiver processes this message instead. Returns `None` if the frame belongs to no request:
+    /// the peer then does not speak this protocol, and the receiver should close the connection.
     #[must_use]
     pub fn failure(frame: &[u8], error: &DecodeError) -> Option<Message> {
         if let DecodeError::OnlyForNodes(_) = error {
@@ -534,14 +543,12 @@ impl Message {
             ))
         };
         Some(match kind {
-            // The request may have been carried out.
+            // The request may have been executed.
             kind::RESPONSE => Message::Response(
                 id,
                 Response::QuorumTimeout(QuorumTimeout::no_response(false, true)),
             ),
-            kind if is_between_nodes(kind) => {
-                Message::Reply(id, ReplicaReply::Rejected(rejection()))
-            }
+            kind if is_peer_kind(kind) => Message::Reply(id, ReplicaReply::Rejected(rejection())),
             _ => Message::Response(id, Response::Rejected(rejection())),
         })
     }
@@ -549,15 +556,15 @@ impl Message {
 
 /// Encodes the kind and the fields of a message. `hint` is the size of its large field, so that the
 /// buffer is allocated only once.
-pub(crate) fn body<T: Serialize>(kind: u8, hint: usize, value: &T) -> Bytes {
+pub(crate) fn encode_body<T: Serialize>(kind: u8, hint: usize, value: &T) -> Bytes {
     let mut out = Vec::with_capacity(hint + 192);
     out.push(kind);
     codec::append(out, value)
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(kind: u8, rest: &[u8]) -> Result<T, DecodeError> {
+pub(crate) fn decode_body<T: DeserializeOwned>(kind: u8, rest: &[u8]) -> Result<T, DecodeError> {
     codec::from_bytes(rest).map_err(|why| {
-        // It may quote a text from the message, of any length.
+        // The error may quote an arbitrarily long string from the message.
         let why = why.chars().take(200).collect();
         DecodeError::Body { kind, why }
     })
@@ -569,12 +576,12 @@ pub fn encode_value(value: &Value) -> Bytes {
     codec::append(Vec::with_capacity(value.data.len() + 64), value)
 }
 
-/// Decodes the payload of a multi-value key's sibling. The value's `data` is a slice of `payload`.
-/// So a node that returns a large value has it only once in memory, and counts it until the client
-/// has received it.
+/// Decodes the payload of a multi-value key's sibling. The value's `data` is a slice of `payload`,
+/// so a node that returns a large value holds it in memory only once, and accounts for it until the
+/// client has received it.
 ///
 /// # Errors
-/// A sentence, if the bytes are not a value.
+/// Returns an error message if the bytes are not a valid value.
 pub fn decode_value(payload: &Bytes) -> Result<Value, String> {
     /// The fields of [`Value`], in the same order.
     #[derive(Deserialize)]

@@ -6,9 +6,11 @@ use quorate_ring::NodeId;
 /// A grow-only set of nodes. It has no way to remove a node, and a merge is the union.
 pub type NodeSet = GSet<NodeId>;
 
-/// The set of these nodes.
+/// Collects these nodes into a [`NodeSet`].
 pub fn node_set(nodes: impl IntoIterator<Item = NodeId>) -> NodeSet {
     let mut set = NodeSet::new();
-    nodes.into_iter().for_each(|node| set.insert(node));
+    for node in nodes {
+        set.insert(node);
+    }
     set
 }

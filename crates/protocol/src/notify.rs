@@ -15,7 +15,7 @@ pub const POLL_BUCKETS_MAX: usize = 16;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct NotifyRequest {
-    /// The node that has to respond.
+    /// The node that must handle the request.
     #[cfg_attr(test, proptest(strategy = "node()"))]
     pub node: NodeId,
     /// The action.
@@ -32,8 +32,8 @@ pub enum NotifyAction {
     Append(String, Notification),
 }
 
-/// The two kinds of notifications. Each bucket has a backlog for each of them, so that a listener
-/// gets only what it needs, and lost changes close no subscriber.
+/// The kind of notifications. Each bucket has one backlog per topic, so that a listener receives
+/// only what it needs, and dropped key changes do not disconnect pub/sub subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Topic {
@@ -43,8 +43,7 @@ pub enum Topic {
     Messages,
 }
 
-/// Asks for the notifications after a position. The node responds after its wait time if there are
-/// none.
+/// Requests the notifications after a cursor. If there are none, the node responds after `wait_ms`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct LongPoll {
@@ -58,23 +57,23 @@ pub struct LongPoll {
     pub buckets: Vec<String>,
     /// The position of the last response. `None` in the first poll.
     pub position: Option<NotifyCursor>,
-    /// For how many milliseconds the caller has been listening. Without a position in the present
-    /// run of the node, it gets the messages of this time.
+    /// How long the caller has been listening, in milliseconds. If its cursor is missing or
+    /// predates the node's last restart, it receives the messages from this period.
     pub age_ms: u64,
     /// How long the node waits for changes, in milliseconds. It clamps this to 1 to 3 s.
     pub wait_ms: u32,
 }
 
-/// How far a listener has got in the notifications of one node.
+/// A listener's position in one node's notifications.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct NotifyCursor {
-    /// A random number for each start of the node.
+    /// A random id that changes whenever the node restarts.
     pub run: u64,
-    /// The number of the first item that the listener has not got.
+    /// The sequence number of the first item that the listener has not received.
     pub next: u64,
-    /// Whether the node takes no more messages, and the listener has got all of them. The listener
-    /// confirms this with its next poll.
+    /// Whether the node accepts no more messages, and the listener has received all of them. The
+    /// listener confirms this with its next poll.
     pub is_end: bool,
 }
 
@@ -93,17 +92,17 @@ pub enum Notification {
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         payload: Bytes,
     },
-    /// A frontend asks all frontends about their subscribers. Each appends its
+    /// A query to all frontends for their subscriber counts. Each appends its
     /// [`Notification::Counts`].
     Query {
-        /// A random number.
+        /// A random query id.
         id: u64,
-        /// The frontend's query.
+        /// The subscriptions to count.
         about: SubscriptionFilter,
     },
     /// The reply of one frontend to a [`Notification::Query`].
     Counts {
-        /// The number of the question.
+        /// The id of the query.
         id: u64,
         /// Channels or patterns, each with its number of subscribers.
         #[cfg_attr(
@@ -148,13 +147,13 @@ impl Notification {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Notifications {
-    /// The items in their order. Neighbours of the same bucket are together, behind its name.
+    /// The items in order. Consecutive items of the same bucket are grouped under its name.
     #[cfg_attr(
         test,
         proptest(strategy = "few_of((proptest::prelude::any::<String>(), few()))")
     )]
     pub items: Vec<(String, Vec<Notification>)>,
-    /// The buckets of which the listener may have missed items.
+    /// The buckets for which the listener may have missed items.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub gaps: Vec<String>,
     /// The position for the next poll.

@@ -31,20 +31,20 @@ pub struct Options {
     pub return_body: bool,
     /// Whether the response contains an explanation of how the request was handled.
     pub explain: bool,
-    /// Whether a write will follow on condition that the value is unchanged. Then the node that
-    /// will check the condition also coordinates the read, so that one clock decides whether the
-    /// value has expired.
+    /// Whether this read precedes a write that is conditional on the value being unchanged. The
+    /// node that will check the condition then also coordinates the read, so that a single clock
+    /// decides whether the value has expired.
     pub before_write: bool,
-    /// A random number that joins a read with `before_write` and the write after it. Between the
-    /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
-    /// client asks for this after its condition has failed, so that it succeeds on a busy key.
+    /// A random id that links a `before_write` read to the subsequent write. Between the two, the
+    /// coordinator briefly holds back other exclusive requests for the key. A client sets this
+    /// after its condition has failed, so that it makes progress on a contended key.
     pub reservation: Option<u32>,
-    /// In a bucket of kind `redis`: the memory that the client has for the response, in bytes. If
-    /// the response needs more, the request is rejected with
-    /// [`TooLarge`](crate::Rejection::TooLarge), which says how much. `None` for no limit.
+    /// For `redis` buckets: the client's memory budget for the response, in bytes. A larger
+    /// response is rejected with [`TooLarge`](crate::Rejection::TooLarge), which reports the
+    /// required size. `None` for no limit.
     pub response_bytes_max: Option<u32>,
-    /// The size of the largest session token that the client can take, in bytes. Instead of a
-    /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
+    /// The largest session token that the client accepts, in bytes. In place of a larger one, it
+    /// gets a token that makes its next read require all replicas. `None` for no limit.
     pub session_bytes_max: Option<u32>,
     /// For backups and restores of values that concurrent writes have grown beyond their limits.
     ///

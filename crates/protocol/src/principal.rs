@@ -11,27 +11,30 @@ use crate::arbitrary::*;
 pub struct Principal {
     /// The credential name.
     pub name: String,
-    /// The [bucket patterns](crate::matches_bucket_pattern) to which it is limited. Empty if it
-    /// applies to all buckets.
+    /// The [bucket patterns](crate::matches_bucket_pattern) to which the credential is limited.
+    /// Empty if it applies to all buckets.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub buckets: Vec<String>,
-    /// Whether it has the role `operator`.
+    /// Whether the credential has the `operator` role.
     pub is_operator: bool,
 }
 
 impl Principal {
-    /// Whether it is limited to some buckets.
+    /// Whether the credential is limited to certain buckets.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         !self.buckets.is_empty()
     }
 
     /// The credential that is charged for a request with these
-    /// [principals](crate::Header::principals), usually that of the end user. A gateway that is
-    /// limited to some buckets may belong to a tenant, who could invent names. So it pays itself.
+    /// [principals](crate::Header::principals), usually the end user's. A gateway that is limited
+    /// to certain buckets may belong to a tenant, who could invent user names, so such a gateway is
+    /// charged itself.
     #[must_use]
     pub fn quota_owner(principals: &[Principal]) -> Option<&str> {
-        let limited = principals.iter().rfind(|one| one.is_limited());
-        limited.or(principals.first()).map(|one| one.name.as_str())
+        let limited = principals.iter().rfind(|principal| principal.is_limited());
+        limited
+            .or(principals.first())
+            .map(|principal| principal.name.as_str())
     }
 }

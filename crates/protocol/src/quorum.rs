@@ -83,8 +83,8 @@ impl TryFrom<u8> for Quorum {
 impl std::str::FromStr for Quorum {
     type Err = String;
 
-    /// Parses what users write: a number, `one`, `quorum`, `all`, `local_quorum` or `each_quorum`.
-    /// Names are case-insensitive.
+    /// Parses a number, `one`, `quorum`, `all`, `local_quorum` or `each_quorum`. Names are
+    /// case-insensitive.
     fn from_str(text: &str) -> Result<Self, String> {
         Ok(match text.to_ascii_lowercase().as_str() {
             "one" => Quorum::Count(1),

@@ -24,12 +24,12 @@ pub struct QuorumTimeout {
     /// The regions in which replicas are missing, if the cluster has several regions.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
-    /// Why replicas have rejected. `None` if none has.
+    /// The reason why replicas rejected the request. `None` if none did.
     pub rejected_for: Option<QuorumFailureCause>,
 }
 
-/// Why a request has missed its quorum. If replicas fail for different reasons, the later variant
-/// counts.
+/// The reason why a request missed its quorum. If replicas fail for different reasons, the later
+/// variant takes precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum QuorumFailureCause {
@@ -37,17 +37,17 @@ pub enum QuorumFailureCause {
     TimedOut,
     /// The connection to a replica or to the coordinator broke.
     NodeLost,
-    /// Replicas have rejected for another reason than the following ones. For example, they are
-    /// overloaded, or their disks have failed.
+    /// Replicas rejected the request for a reason not listed below, such as overload or a disk
+    /// failure.
     Rejected,
-    /// Replicas have rejected because their disks are nearly full.
+    /// Replicas rejected the request because their disks are nearly full.
     DisksFull,
     /// The bucket was dropped or emptied during the request. A write is deleted with the bucket.
     BucketDropped,
 }
 
 impl QuorumFailureCause {
-    /// The name of the cause, for programs.
+    /// Returns the machine-readable name of the cause.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl QuorumFailureCause {
 }
 
 impl QuorumTimeout {
-    /// The outcome of a request to one node that has not responded.
+    /// Creates the error for a request to a single node that did not respond.
     #[must_use]
     pub const fn no_response(timed_out: bool, may_have_written: bool) -> Self {
         QuorumTimeout {
@@ -84,7 +84,7 @@ impl QuorumTimeout {
         }
     }
 
-    /// The condition and the facts, without the outcome.
+    /// Returns the error message without the statement on whether the request was applied.
     #[must_use]
     pub fn summary(&self) -> String {
         let condition = match self.cause() {

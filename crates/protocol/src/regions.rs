@@ -20,19 +20,22 @@ pub struct RegionReplicas {
     pub responded: u32,
 }
 
-/// Names regions in an error: ` (region ap has 0 of 3)`.
+/// Formats the per-region counts in an error message: ` (region ap has 0 of 3)`.
 pub(crate) struct RegionsDisplay<'a>(pub(crate) &'a [RegionReplicas]);
 
 impl fmt::Display for RegionsDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, reported) in self.0.iter().enumerate() {
-            let before = if at == 0 { " (" } else { ", " };
+        for (index, reported) in self.0.iter().enumerate() {
+            let separator = if index == 0 { " (" } else { ", " };
             let RegionReplicas {
                 region,
                 replicas,
                 responded,
             } = reported;
-            write!(f, "{before}region {region} has {responded} of {replicas}")?;
+            write!(
+                f,
+                "{separator}region {region} has {responded} of {replicas}"
+            )?;
         }
         f.write_str(if self.0.is_empty() { "" } else { ")" })
     }

@@ -16,9 +16,9 @@ use crate::repair::RepairRequest;
 use crate::revocations::Revocations;
 use crate::write::Write;
 
-/// The longest bucket name, in bytes.
+/// The maximum length of a bucket name, in bytes.
 pub const BUCKET_BYTES_MAX: usize = 128;
-/// The longest key, in bytes of UTF-8.
+/// The maximum length of a key, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// The default maximum size of a value, in bytes. Larger values would need chunking, because
 /// otherwise a slow link could keep many of them in memory.
@@ -30,15 +30,15 @@ pub const SIBLINGS_MAX: usize = 64;
 pub const SIBLINGS_BYTES_FACTOR: usize = 4;
 /// The maximum total size of the content type and metadata of one value, in bytes.
 pub const META_BYTES_MAX: usize = 16 * 1024;
-/// The maximum number of metadata pairs of one value. Over HTTP, each pair is a header of the
-/// response, and common clients reject responds with more than 100 headers.
+/// The maximum number of metadata pairs per value. Over HTTP, each pair is a response header, and
+/// common clients reject responses with more than 100 headers.
 pub const META_PAIRS_MAX: usize = 64;
-/// The default timeout of a request.
+/// The default request timeout.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// The longest timeout that a request may set.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
-/// A request of a client.
+/// A client request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Request {
@@ -58,19 +58,19 @@ pub enum Request {
     Status,
     /// Start anti-entropy exchanges between the replicas of a partition now.
     Repair(RepairRequest),
-    /// Make these nodes the next layout.
+    /// Propose the next layout.
     Apply(Box<ApplyLayoutRequest>),
     /// Return the layouts that the node knows.
     Layouts,
     /// Set the bootstrap throttle, in bytes per second, as in
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
-    /// Poll the notifications of one node, or append one. The driver responds to this, and not the
-    /// core.
+    /// Poll one node's notifications, or append one. Handled by the I/O driver rather than the
+    /// sans-IO core.
     Notify(NotifyRequest),
-    /// Return the revocation list of the node. The driver responds to this.
+    /// Return the node's revocation list. Handled by the I/O driver.
     Revocations,
-    /// Add these revocations, and return those that were new. The driver responds to this.
+    /// Add these revocations, and return those that were new. Handled by the I/O driver.
     Revoke(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
 }
 
@@ -84,8 +84,8 @@ pub struct Get {
     pub key: String,
     /// The quorums and other options.
     pub options: Options,
-    /// In a bucket of kind `redis`: commands that only read, each an encoded
-    /// `quorate_crdt::Operation`. The response then has their replies in place of the value.
+    /// For `redis` buckets: read-only commands, each an encoded `quorate_crdt::Operation`. The
+    /// response then contains their replies instead of the value.
     #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub commands: Option<Vec<Bytes>>,
 }
@@ -195,7 +195,7 @@ impl Request {
         }
     }
 
-    /// Like [`Request::options`], to change them.
+    /// The mutable version of [`Request::options`].
     pub fn options_mut(&mut self) -> Option<&mut Options> {
         match self {
             Request::Write(write) => Some(&mut write.options),

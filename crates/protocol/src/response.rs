@@ -20,14 +20,14 @@ use crate::regions::{RegionReplicas, RegionsDisplay};
 use crate::repair::RepairSummary;
 use crate::revocations::Revocations;
 
-/// The response about one key.
+/// The result for one key of a get or write.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum KeyResponse {
     /// The write succeeded, now or in an earlier attempt.
     Written {
-        /// The context that names exactly the values that a put has stored (rule R8). Empty for all
-        /// other writes.
+        /// The context of exactly the values that a put stored (rule R8). Empty for all other
+        /// writes.
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         context: Bytes,
     },
@@ -40,7 +40,7 @@ pub enum KeyResponse {
 }
 
 impl KeyResponse {
-    /// The context of the response. Empty if it shows nothing.
+    /// The causal context of the response. Empty if it returns no value.
     #[must_use]
     pub fn context(&self) -> &Bytes {
         static NOTHING: Bytes = Bytes::new();
@@ -80,11 +80,11 @@ pub enum Response {
     Applied(u64),
     /// The layouts that the responding node knows.
     Layouts(Box<NodeLayoutStatus>),
-    /// The bootstrap throttle that the nodes now receive.
+    /// The new bootstrap throttle, which is being propagated to the nodes.
     Throttle(BootstrapThrottle),
     /// Any other response, with the requested explanation.
     Explained(#[cfg_attr(test, proptest(strategy = "explained()"))] Box<ExplainResponse>),
-    /// The request was rejected. It has changed nothing, and will change nothing.
+    /// The request was rejected, and will never be applied.
     Rejected(Rejection),
     /// The quorum was not reached. A read has no result. A write may have happened: see
     /// [`QuorumTimeout::may_have_written`].
@@ -94,11 +94,12 @@ pub enum Response {
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<SessionResponse>),
     /// The notifications of a node.
     Notifications(Notifications),
-    /// The item is in the backlog of the node. The messages of its bucket have so many listeners.
+    /// The item was appended to the node's backlog. Holds the number of listeners for the bucket's
+    /// messages.
     Appended(u32),
     /// The result of a linearizable write. See [`Response::split_token`].
     FencedKeys {
-        /// As in [`Response::Keys`].
+        /// One response per key, as in [`Response::Keys`].
         #[cfg_attr(test, proptest(strategy = "few()"))]
         keys: Vec<KeyResponse>,
         /// The fencing token. It is greater than that of each earlier write to any of these keys.
@@ -106,7 +107,7 @@ pub enum Response {
     },
     /// The result of an operation on a lock.
     Lock(LockOutcome),
-    /// Revoked tokens and certificates. Nodes also send this unasked, with the request id 0.
+    /// Revoked tokens and certificates. Nodes also send this unsolicited, with request id 0.
     Revocations(#[cfg_attr(test, proptest(strategy = "revocations()"))] Box<Revocations>),
 }
 
@@ -121,16 +122,16 @@ impl NestedResponse {
         NestedResponse(codec::to_bytes(response))
     }
 
-    /// Decodes the response. Fails unless it is `allowed` here. `what` describes the enclosing
-    /// response, for the error.
-    fn open(&self, what: &str, allowed: impl Fn(&Response) -> bool) -> Result<Response, String> {
+    /// Decodes the response, and fails unless it is `allowed` here. `outer` describes the enclosing
+    /// response in the error message.
+    fn open(&self, outer: &str, allowed: impl Fn(&Response) -> bool) -> Result<Response, String> {
         match codec::from_bytes(&self.0) {
             Ok(response) if allowed(&response) => Ok(response),
             Ok(response) => Err(format!(
-                "invalid nested response in {what}: {}",
+                "invalid nested response in {outer}: {}",
                 response.name()
             )),
-            Err(error) => Err(format!("failed to decode {what}: {error}")),
+            Err(error) => Err(format!("failed to decode {outer}: {error}")),
         }
     }
 }
@@ -146,22 +147,21 @@ pub struct SessionResponse {
 }
 
 impl SessionResponse {
-    /// Combines a response with what its client has seen.
+    /// Wraps a response together with the session history of its key.
     #[must_use]
     pub fn new(response: &Response, seen: Bytes) -> Box<Self> {
         let response = NestedResponse::new(response);
         Box::new(SessionResponse { response, seen })
     }
 
-    /// Splits it into its two parts.
+    /// Splits this into the decoded response and the session history.
     ///
     /// # Errors
     /// If the bytes are not a response, or the response contains another one.
     pub fn open(self) -> Result<(Response, Bytes), String> {
-        let plain = |response: &Response| {
+        let response = self.response.open("a session response", |response| {
             !matches!(response, Response::Explained(_) | Response::InSession(_))
-        };
-        let response = self.response.open("a session response", plain)?;
+        })?;
         Ok((response, self.seen))
     }
 }
@@ -185,7 +185,7 @@ impl ExplainResponse {
         })
     }
 
-    /// Splits it into its two parts.
+    /// Splits this into the decoded response and its explanation.
     ///
     /// # Errors
     /// If the bytes are not a response, or the response has its own explanation.
@@ -193,18 +193,19 @@ impl ExplainResponse {
         self.response().map(|response| (response, self.explanation))
     }
 
-    /// Only the response.
+    /// Decodes only the response.
     ///
     /// # Errors
     /// As [`ExplainResponse::open`].
     pub fn response(&self) -> Result<Response, String> {
-        let once = |response: &Response| !matches!(response, Response::Explained(_));
-        self.response.open("a query trace", once)
+        self.response.open("a query trace", |response| {
+            !matches!(response, Response::Explained(_))
+        })
     }
 }
 
 impl Response {
-    /// The response about a key, if the request had one key.
+    /// Extracts the result of a single-key request.
     ///
     /// # Errors
     /// Any other response, unchanged.
@@ -217,8 +218,8 @@ impl Response {
         }
     }
 
-    /// Splits [`Response::FencedKeys`] into [`Response::Keys`] and its fencing token. All other
-    /// responses stay as they are, and have no token.
+    /// Splits [`Response::FencedKeys`] into [`Response::Keys`] and its fencing token. Other
+    /// responses are returned unchanged, without a token.
     #[must_use]
     pub fn split_token(self) -> (Response, Option<u64>) {
         match self {
@@ -258,8 +259,10 @@ impl Response {
         match self {
             Response::Rejected(rejection) => rejection.may_succeed_elsewhere(),
             Response::Explained(explained) => {
-                let response = explained.response();
-                matches!(response, Ok(Response::Rejected(why)) if why.may_succeed_elsewhere())
+                matches!(
+                    explained.response(),
+                    Ok(Response::Rejected(rejection)) if rejection.may_succeed_elsewhere()
+                )
             }
             _ => false,
         }
@@ -360,7 +363,7 @@ pub enum Rejection {
     Overloaded,
     /// This node is shutting down.
     Draining,
-    /// The node's disk failed. The node acknowledges nothing until its full disk has room again, or
+    /// The node's disk failed or is full. The node acknowledges nothing until space is freed, or
     /// until it is restarted with a working disk.
     DiskFailed(String),
     /// The request was sent for a layout that this node does not use.
@@ -370,9 +373,9 @@ pub enum Rejection {
     },
     /// This replica cannot respond for the key, because its record is corrupt.
     Corrupt(String),
-    /// This replica may lack data that it should have, so it cannot respond yet. For example, it is
-    /// recovering lost state, or is being bootstrapped, or checks whether a missing value was
-    /// deleted. Nothing is known to be corrupt, and the same request may succeed shortly.
+    /// This replica may be missing data, so it cannot respond yet. For example, it is recovering
+    /// lost state, bootstrapping, or running a missing-value check. Nothing is known to be corrupt,
+    /// and the same request may succeed shortly.
     Recovering(String),
     /// The client's credential does not allow this request, or the bucket is reserved for the
     /// cluster's own data.
@@ -387,8 +390,8 @@ pub enum Rejection {
     /// The bucket was dropped or created in the meantime. This is its new entry. A coordinator
     /// merges the entry into its bucket table. A client may retry at once.
     BucketChanged(Box<BucketEntry>),
-    /// The disk is nearly full. The node refuses to store values, from clients and from other
-    /// replicas. If the disk became completely full, not even deletes could free space.
+    /// The disk is nearly full, so the node refuses to store values from clients and from other
+    /// replicas. On a completely full disk, not even deletes could free space.
     DiskFull {
         /// The number of free bytes.
         free: u64,
@@ -407,11 +410,11 @@ pub enum Rejection {
     /// This replica could not read its disk just now, for example because the process has too many
     /// open files. Nothing is known to be corrupt, and the same read may succeed shortly.
     ReadFailed(String),
-    /// The write would store the current time, but this node's clock is wrong or may be wrong. The
-    /// text says what is wrong.
+    /// The write would store a timestamp, but this node's clock is or may be wrong. The message
+    /// describes the problem.
     ClockSkew(String),
-    /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
-    /// An operator has to act. The text says how.
+    /// The cluster has no node in the bucket's regions, or the last such nodes are leaving. The
+    /// message describes the required operator action.
     NoReplicas(String),
     /// The bucket's kind or consistency does not support the operation.
     BucketMismatch(Box<BucketMismatch>),
@@ -494,21 +497,21 @@ impl Rejection {
         })
     }
 
-    /// The same rejection, which says which key of a write is the reason. Rejections without a text
-    /// stay as they are.
+    /// Prefixes the message with the key that caused the rejection. Rejections without a message
+    /// are returned unchanged.
     #[must_use]
     pub fn of_key(mut self, bucket: &str, key: &str) -> Rejection {
-        if let Rejection::Malformed(why)
-        | Rejection::BadContext(why)
-        | Rejection::InvalidArgument(why)
-        | Rejection::Corrupt(why)
-        | Rejection::Recovering(why)
-        | Rejection::ConditionFailed(why)
-        | Rejection::Conflict(why)
-        | Rejection::ReadFailed(why)
-        | Rejection::ClockSkew(why) = &mut self
+        if let Rejection::Malformed(message)
+        | Rejection::BadContext(message)
+        | Rejection::InvalidArgument(message)
+        | Rejection::Corrupt(message)
+        | Rejection::Recovering(message)
+        | Rejection::ConditionFailed(message)
+        | Rejection::Conflict(message)
+        | Rejection::ReadFailed(message)
+        | Rejection::ClockSkew(message) = &mut self
         {
-            *why = format!("'{bucket}/{key}': {why}");
+            *message = format!("'{bucket}/{key}': {message}");
         }
         self
     }
@@ -538,7 +541,7 @@ impl Rejection {
 }
 
 impl QuorumFailureCause {
-    /// The cause that the rejection of a replica stands for.
+    /// Maps a replica's rejection to a cause.
     #[must_use]
     pub fn of(rejection: &Rejection) -> Self {
         match rejection {

@@ -1,7 +1,7 @@
 //! The retry policy for writes with an unknown outcome (decision 49).
 //!
-//! A node may run a request at any time after it was sent, also after later writes of the same
-//! client. A successful retry would hide this delayed duplicate from the client. So a write is sent
+//! A node may execute a request at any time after it was sent, even after later writes by the same
+//! client. A successful retry would hide this delayed duplicate from the client, so a write is sent
 //! at most once, unless its duplicate cannot undo another write.
 //!
 //! The Redis frontend, the Rust client and the simulator use this policy. A write that was
@@ -16,8 +16,8 @@ impl Write {
     /// The request to send after an attempt with an unknown outcome. `None` if the sender must
     /// report the unknown outcome instead.
     ///
-    /// `tolerates_duplicate` gets each encoded operation, and whether its change has an operation
-    /// id. Pass `quorate_crdt::Operation::tolerates_duplicate`.
+    /// `tolerates_duplicate` is called with each encoded operation and with whether its change has
+    /// an operation id. Pass `quorate_crdt::Operation::tolerates_duplicate`.
     #[must_use]
     pub fn retry(&self, tolerates_duplicate: fn(&Bytes, bool) -> bool) -> Option<Write> {
         let is_safe = |key: &KeyWrite| match &key.action {
@@ -27,13 +27,16 @@ impl Write {
                 let mut operations = change.operations.iter();
                 keeps_expiry && operations.all(|operation| tolerates_duplicate(operation, has_id))
             }
-            // A context does not help, because the sender does not know the kind of the bucket. In
-            // kind `lww`, the duplicate gets a later timestamp, and wins.
+            // A context does not help, because the sender does not know the bucket kind. In an
+            // `lww` bucket, the duplicate gets a later timestamp and wins.
             Action::Put(_) | Action::Delete | Action::Expire(_) => false,
-            // The caller retries, because it counts its lease from the last attempt.
+            // The caller must retry itself, because it measures its lease from the last attempt.
             Action::Lock(_) => false,
         };
-        let mut retry = self.keys.iter().all(is_safe).then(|| self.clone())?;
+        if !self.keys.iter().all(is_safe) {
+            return None;
+        }
+        let mut retry = self.clone();
         for key in &mut retry.keys {
             if let Action::Change(change) = &mut key.action {
                 change.retry = change.op_id.is_some();

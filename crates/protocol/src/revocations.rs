@@ -23,8 +23,8 @@ pub struct RevocationNotice {
 
 /// The revoked tokens and certificates.
 ///
-/// The generations of each node and client are numbered from 0, and a renewal keeps the number. So
-/// the lowest valid number describes all revoked certificates of an identity.
+/// The certificate generations of each node and client are numbered from 0, and a renewal keeps the
+/// number. The lowest valid generation therefore describes all revoked certificates of an identity.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Revocations {
     nodes: BTreeMap<u64, u64>,
@@ -34,8 +34,8 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// A generation above those of all nodes that enrolled before this layout version. Every node
-    /// computes the same number for a removal, however late it learns of it.
+    /// Returns a generation above those of all nodes that enrolled before this layout version.
+    /// Every node computes the same number for a removal, however late it learns of it.
     #[must_use]
     pub fn generation_at(layout_version: u64) -> u64 {
         // The gap leaves room for manual revocations.
@@ -51,8 +51,10 @@ impl Revocations {
     /// The lowest valid generation of a client.
     #[must_use]
     pub fn client(&self, name: &str) -> u64 {
-        let found = self.clients.get(name).filter(|_| name != CA_CLIENT_NAME);
-        found.copied().unwrap_or(0)
+        if name == CA_CLIENT_NAME {
+            return 0;
+        }
+        self.clients.get(name).copied().unwrap_or(0)
     }
 
     /// The hashes of the revoked tokens.
@@ -61,15 +63,16 @@ impl Revocations {
         &self.tokens
     }
 
-    /// The nodes with revoked generations, and their lowest valid ones.
+    /// Iterates over the nodes that have revocations, each with its lowest valid generation.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.nodes.iter().map(|(id, valid)| (NodeId(*id), *valid))
     }
 
-    /// The clients with revoked generations, and their lowest valid ones.
+    /// Iterates over the clients that have revocations, each with its lowest valid generation.
     pub fn clients(&self) -> impl Iterator<Item = (&str, u64)> {
-        let clients = self.clients.iter();
-        clients.map(|(name, valid)| (name.as_str(), *valid))
+        self.clients
+            .iter()
+            .map(|(name, valid)| (name.as_str(), *valid))
     }
 
     /// Revokes a node's generations below this number.
@@ -124,7 +127,7 @@ impl Revocations {
         new
     }
 
-    /// Only the revocations of nodes, which every client may know.
+    /// Returns only the node revocations, which any client may see.
     #[must_use]
     pub fn of_nodes(&self) -> Revocations {
         Revocations {
@@ -146,15 +149,20 @@ impl Revocations {
     }
 }
 
-/// Names the first few entries, for logs.
+/// Lists the first few entries, for logs.
 impl fmt::Display for Revocations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nodes = self.nodes.keys().map(|id| format!("node {id}"));
-        let clients = self.clients.keys();
-        let clients = clients.map(|name| format!("certificate {name:.40}"));
-        let tokens = self.tokens.read().into_iter();
-        let tokens = tokens.map(|hash| format!("token #{hash:.8}"));
-        let first = Vec::from_iter(nodes.chain(clients).chain(tokens).take(4));
+        let clients = self
+            .clients
+            .keys()
+            .map(|name| format!("certificate {name:.40}"));
+        let tokens = self
+            .tokens
+            .read()
+            .into_iter()
+            .map(|hash| format!("token #{hash:.8}"));
+        let first: Vec<_> = nodes.chain(clients).chain(tokens).take(4).collect();
         f.write_str(&first.join(", "))?;
         match self.len() - first.len() {
             0 => Ok(()),
@@ -169,7 +177,8 @@ mod tests {
 
     #[test]
     fn revocations_only_grow_and_never_cover_the_ca() {
-        let (mut old, mut new) = (Revocations::default(), Revocations::default());
+        let mut old = Revocations::default();
+        let mut new = Revocations::default();
         old.revoke_node(NodeId(5), 1);
         old.revoke_token("hash".to_owned());
         new.revoke_node(NodeId(5), 2);
@@ -178,7 +187,9 @@ mod tests {
         assert_eq!(new.client(CA_CLIENT_NAME), 0);
         for order in [[&old, &new], [&new, &old]] {
             let mut all = Revocations::default();
-            order.into_iter().for_each(|one| all.merge(one));
+            for list in order {
+                all.merge(list);
+            }
             assert_eq!((all.node(NodeId(5)), all.client("cli")), (2, 1));
             assert!(old.without(&all).is_empty() && new.without(&all).is_empty());
             assert_eq!(all.without(&old).to_string(), "node 5, certificate cli");

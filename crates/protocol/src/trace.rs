@@ -42,7 +42,9 @@ impl Trace {
 
 impl fmt::Display for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (trace, span, flags) = (self.trace_id, self.span_id, self.flags);
+        let trace = self.trace_id;
+        let span = self.span_id;
+        let flags = self.flags;
         write!(f, "00-{trace:032x}-{span:016x}-{flags:02x}")
     }
 }
@@ -79,8 +81,10 @@ fn parse(text: &str) -> Option<Trace> {
 }
 
 fn is_lower_hex(text: &str, length: usize) -> bool {
-    let is_digit = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    text.len() == length && text.bytes().all(is_digit)
+    text.len() == length
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 #[cfg(test)]

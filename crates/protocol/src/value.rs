@@ -33,15 +33,17 @@ impl Value {
         }
     }
 
-    /// The value as text. `None` if JSON documents show it in base64.
+    /// Returns the value as text, or `None` if JSON documents must encode it in base64.
     ///
-    /// This is so if it is not UTF-8, and also if it has control characters other than line breaks
-    /// and tabs. In JSON, each of these would take six bytes, and most tools display them badly.
+    /// That is the case if it is not UTF-8, or if it has control characters other than line breaks
+    /// and tabs. Each of these would take six bytes in JSON, and most tools display them badly.
     #[must_use]
     pub fn text(&self) -> Option<&str> {
-        let is_shown = |byte: &u8| !byte.is_ascii_control() || b"\n\r\t".contains(byte);
-        let text = std::str::from_utf8(&self.data).ok();
-        text.filter(|text| text.as_bytes().iter().all(is_shown))
+        let text = std::str::from_utf8(&self.data).ok()?;
+        let is_printable = text
+            .bytes()
+            .all(|byte| !byte.is_ascii_control() || b"\n\r\t".contains(&byte));
+        is_printable.then_some(text)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Mutations: one request type for puts, deletes, CRDT operations, TTL changes and atomic batches.
 //!
-//! A write has one or more keys, and an [`Action`] for each. A put is a write with one key. The
-//! operations on counters, sets and maps are bytes that `quorate_crdt` encodes. So code that only
-//! forwards requests does not depend on the kinds of values.
+//! A write has one or more keys, and an [`Action`] for each. A put is a write with one key.
+//! Operations on counters, sets and maps are opaque bytes encoded by `quorate_crdt`, so code that
+//! only forwards requests does not depend on the data types.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,8 +20,8 @@ pub const WRITE_KEYS_MAX: usize = 1_000;
 /// only with [`Options::allow_oversized`].
 pub const PUT_VALUES_MAX: usize = 1024;
 
-/// Changes one key, or several keys of one group. Either the whole write succeeds, or nothing of
-/// it. Each replica stores all of it in one step.
+/// An all-or-nothing write to one key, or to several keys of one group. Each replica stores it
+/// atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Write {
@@ -42,16 +42,16 @@ pub struct KeyWrite {
     pub key: String,
     /// The action.
     pub action: Action,
-    /// The context of an earlier response for this key, unchanged. The write then removes only what
-    /// that response showed. An empty context says that the client has seen no value.
+    /// The unmodified context of an earlier response for this key. The write then removes only the
+    /// values in that response. An empty context means that the client has seen no value.
     ///
     /// Without a context, a put replaces the values that its coordinator has, or in a session,
     /// those that the session has seen. All other removals then remove what a read quorum returns
     /// (rule R17).
     #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub context: Option<Bytes>,
-    /// The condition for the whole write. A context is needed only with [`Condition::Unchanged`],
-    /// which compares the key with it.
+    /// A condition that must hold for the whole write to succeed. Only [`Condition::Unchanged`]
+    /// needs a context, against which it compares the key.
     pub condition: Option<Condition>,
 }
 
@@ -82,7 +82,7 @@ pub enum Action {
 pub struct NewValue {
     /// The data to store.
     pub value: Value,
-    /// Its time to live. `None` for the setting of its bucket.
+    /// The value's TTL. `None` uses the bucket's default.
     pub lifetime: Option<ExpirySpec>,
 }
 
@@ -90,39 +90,40 @@ pub struct NewValue {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Change {
-    /// Each is an encoded `quorate_crdt::Operation`. They are carried out together, so they must
-    /// not contradict each other.
+    /// The encoded `quorate_crdt::Operation`s. They are applied together, so they must not
+    /// contradict each other.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub operations: Vec<Bytes>,
     /// The id by which a counter recognises a retry.
     pub op_id: Option<String>,
     /// Whether this is a retry, so that the operations may already have been applied.
     pub retry: bool,
-    /// The time to live of the whole value from now on. `None` for the setting of its bucket, which
-    /// applies only if the change creates the value.
+    /// The new TTL of the whole value. `None` uses the bucket's default, which applies only if the
+    /// change creates the value.
     pub lifetime: Option<ExpirySpec>,
 }
 
 /// The condition of a conditional write.
 ///
-/// First the coordinator checks the condition with a read quorum. Then it checks its own replica
-/// again, in the same step as it writes. So if two concurrent conditional writes have the same
-/// coordinator, only one succeeds. Nodes therefore send all of them to one coordinator, except
-/// those with [`Present`](Condition::Present), which can all succeed. If nodes disagree about which
-/// one that is, two writes may succeed and leave siblings. In a linearizable bucket, they cannot.
+/// The coordinator first checks the condition with a quorum read, and then checks its own replica
+/// again, atomically with the write. Of two concurrent conditional writes with the same
+/// coordinator, only one can succeed, so nodes route all conditional writes to one coordinator,
+/// except those with [`Present`](Condition::Present), which can all succeed. If nodes disagree
+/// about that coordinator, two writes may succeed and leave siblings, unless the bucket is
+/// linearizable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Condition {
     /// The key has no value.
     Absent,
-    /// The key has exactly one value, and its dot is in this list. Dots are written as responses
-    /// show them. The write replaces the value.
+    /// The key has exactly one value, and its dot is in this list, formatted as in responses. The
+    /// write replaces the value.
     Dots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<String>),
     /// The key has at least one value. The write replaces the values that the read found.
     Present,
     /// The key has no value besides those in the request's context. A counter, set or map must also
-    /// still have everything in it. In a bucket of kind multi-value, the coordinator asks only its
-    /// own replica, because a value that it lacks stays as a sibling.
+    /// still contain everything in that context. In a multi-value bucket, the coordinator checks
+    /// only its own replica, because a value that it lacks survives as a sibling.
     Unchanged,
 }
 
@@ -165,21 +166,26 @@ impl KeyWrite {
         }
     }
 
-    /// Whether the write always begins with a read, and so has a use for `r` and `pr`.
+    /// Whether the write always begins with a read, and therefore uses `r` and `pr`.
     ///
-    /// `needs_read` gets each encoded operation, and whether the write has a context. See
-    /// `quorate_crdt::Operation::needs_read`.
+    /// `needs_read` is called with each encoded operation and with whether the write has a context.
+    /// See `quorate_crdt::Operation::needs_read`.
     #[must_use]
     pub fn begins_with_read(&self, needs_read: fn(&Bytes, bool) -> bool) -> bool {
-        let keeps_expiry = |new: &NewValue| matches!(new.lifetime, Some(ExpirySpec::MsIfNew(_)));
-        let reads = |operation| needs_read(operation, self.context.is_some());
-        self.condition.is_some()
-            || match &self.action {
-                Action::Put(values) => values.iter().any(keeps_expiry),
-                Action::Delete => self.context.as_ref().is_none_or(Bytes::is_empty),
-                Action::Change(change) => change.operations.iter().any(reads),
-                Action::Expire(_) | Action::Lock(_) => true,
-            }
+        if self.condition.is_some() {
+            return true;
+        }
+        match &self.action {
+            Action::Put(values) => values
+                .iter()
+                .any(|new| matches!(new.lifetime, Some(ExpirySpec::MsIfNew(_)))),
+            Action::Delete => self.context.as_ref().is_none_or(Bytes::is_empty),
+            Action::Change(change) => change
+                .operations
+                .iter()
+                .any(|operation| needs_read(operation, self.context.is_some())),
+            Action::Expire(_) | Action::Lock(_) => true,
+        }
     }
 
     /// Whether the condition lets the write remove values that its context does not cover. The
@@ -193,7 +199,7 @@ impl KeyWrite {
 }
 
 impl Action {
-    /// Stores one value, with the time to live of its bucket.
+    /// Stores one value, with the bucket's default TTL.
     #[must_use]
     pub fn put(value: Value) -> Action {
         Action::Put(vec![NewValue {

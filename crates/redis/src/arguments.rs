@@ -1,27 +1,29 @@
-//! Reads the arguments of a command.
+//! Parses command arguments.
 
 use bytes::Bytes;
 
 use crate::Error;
 
-/// The longest part of an argument that is compared with options, or shown in an error, in bytes.
+/// The number of leading bytes of an argument that are matched against options or quoted in errors.
 const SHOWN_BYTES_MAX: usize = 64;
 
-/// Reads a number as Redis does: without a plus sign, spaces and leading zeros.
+/// Parses an integer as Redis does, rejecting a plus sign, spaces and leading zeros.
 #[must_use]
 pub fn number(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let text = Some(text).filter(|text| is_canonical && text.len() <= 20)?;
+    if !is_canonical || text.len() > 20 {
+        return None;
+    }
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The beginning of an argument, as text. A client can send arguments of many megabytes.
+/// Converts an argument to text, truncating it because arguments can be many megabytes long.
 #[must_use]
 pub fn shown(argument: &[u8]) -> String {
     String::from_utf8_lossy(&argument[..argument.len().min(SHOWN_BYTES_MAX)]).into_owned()
 }
 
-/// The arguments of a command that were not read yet.
+/// A cursor over a command's remaining arguments.
 #[derive(Clone, Debug)]
 pub struct Arguments<'a> {
     name: &'static str,
@@ -30,7 +32,7 @@ pub struct Arguments<'a> {
 }
 
 impl<'a> Arguments<'a> {
-    /// The arguments of the command with this name.
+    /// Creates a cursor over the arguments of the command `name`.
     #[must_use]
     pub fn new(name: &'static str, rest: &'a [Bytes]) -> Self {
         Arguments {
@@ -44,18 +46,18 @@ impl<'a> Arguments<'a> {
         Arguments { seed, ..self }
     }
 
-    /// The seed of a command that chooses at random.
+    /// Returns the seed for a randomized command.
     pub(crate) fn seed(&self) -> u64 {
         self.seed
     }
 
-    /// The name of the command, in small letters.
+    /// Returns the command name, in lowercase.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// The arguments that are left.
+    /// Returns the remaining arguments.
     #[must_use]
     pub fn rest(&self) -> &'a [Bytes] {
         self.rest
@@ -64,25 +66,26 @@ impl<'a> Arguments<'a> {
     /// Takes the next argument.
     ///
     /// # Errors
-    /// If there is none.
+    /// If no arguments remain.
     pub fn bytes(&mut self) -> Result<&'a Bytes, Error> {
         self.rest.split_off_first().ok_or(Error::SYNTAX)
     }
 
-    /// Takes the next argument as a number.
+    /// Takes the next argument as an integer.
     ///
     /// # Errors
-    /// If there is none, or if it is no number of 64 bits.
+    /// If the argument is missing, or is not a 64-bit integer.
     pub fn integer(&mut self) -> Result<i64, Error> {
         number(self.bytes()?).ok_or(Error::NOT_INTEGER)
     }
 
-    /// Takes the next argument as an option or a subcommand, in small letters.
+    /// Takes the next argument as an option or a subcommand, in lowercase.
     pub fn option(&mut self) -> Option<String> {
         Some(shown(self.bytes().ok()?).to_ascii_lowercase())
     }
 
-    /// Whether this option follows. Nothing else may be left.
+    /// Takes the optional trailing flag `name`, and returns whether it was given. Any other
+    /// argument is a syntax error.
     pub(crate) fn last_option(&mut self, name: &str) -> Result<bool, Error> {
         match self.option() {
             None => Ok(false),
@@ -99,21 +102,21 @@ impl<'a> Arguments<'a> {
         (!self.rest.is_empty()).then(|| take(self)).transpose()
     }
 
-    /// Takes the next argument as a number of at least 0. Anything else gets this sentence.
-    pub(crate) fn natural(&mut self, otherwise: &'static str) -> Result<usize, Error> {
+    /// Takes the next argument as a non-negative integer, or fails with `message`.
+    pub(crate) fn non_negative(&mut self, message: &'static str) -> Result<usize, Error> {
         let natural = number(self.bytes()?).and_then(|number| usize::try_from(number).ok());
-        natural.ok_or(Error::invalid(otherwise))
+        natural.ok_or(Error::invalid(message))
     }
 
-    /// Takes the count of a pop, if there is one. Nothing else may be left.
-    pub(crate) fn count_to_pop(&mut self) -> Result<Option<usize>, Error> {
+    /// Takes the optional count of a pop command, which must be the last argument.
+    pub(crate) fn pop_count(&mut self) -> Result<Option<usize>, Error> {
         if self.rest.len() > 1 {
             return Err(Error::SYNTAX);
         }
-        self.optional(|rest| rest.natural("value is out of range, must be positive"))
+        self.optional(|rest| rest.non_negative("value is out of range, must be positive"))
     }
 
-    /// Takes the next argument as a count whose sign has a meaning of its own.
+    /// Takes the next argument as a count whose sign selects a mode, so it must be safe to negate.
     pub(crate) fn signed_count(&mut self) -> Result<i64, Error> {
         let count = Some(self.integer()?).filter(|count| *count != i64::MIN);
         count.ok_or(Error::invalid(
@@ -122,10 +125,10 @@ impl<'a> Arguments<'a> {
         ))
     }
 
-    /// Takes the next argument as the cursor of a scan.
+    /// Takes the next argument as a scan cursor.
     ///
     /// # Errors
-    /// If there is none, or if it is no number.
+    /// If the argument is missing, or is not a number.
     pub fn cursor(&mut self) -> Result<u64, Error> {
         let cursor = shown(self.bytes()?).parse();
         cursor.map_err(|_| Error::invalid("invalid cursor"))
@@ -134,7 +137,7 @@ impl<'a> Arguments<'a> {
     /// Takes the next argument as the `COUNT` of a scan.
     ///
     /// # Errors
-    /// If there is none, or if it is no positive number.
+    /// If the argument is missing, or is not a positive number.
     pub fn count(&mut self) -> Result<usize, Error> {
         let count = usize::try_from(self.integer()?).ok();
         count.filter(|count| *count > 0).ok_or(Error::SYNTAX)

@@ -11,23 +11,23 @@ use crate::Error;
 pub struct Budget {
     bytes: usize,
     steps: usize,
-    /// Whether it has rejected anything.
+    /// Whether any charge has been rejected.
     is_exceeded: bool,
 }
 
 impl Budget {
-    /// The steps of a request. They take about 20 ms.
+    /// The step limit per request, equivalent to about 20 ms.
     pub const STEPS: usize = 1 << 23;
     /// How many bytes are copied in one step.
     pub const BYTES_PER_STEP: usize = 16;
-    /// The steps for handling one command, field or element.
+    /// The cost in steps of processing one command, field or element.
     pub const STEPS_PER_ITEM: usize = 64;
-    /// The steps for passing one subscription in a search.
+    /// The cost in steps of scanning one subscription.
     pub const STEPS_PER_NAME: usize = 16;
-    /// The steps for passing one field or element in a search, or for adding it to a reply.
+    /// The cost in steps of scanning one field or element, or of adding it to a reply.
     pub(crate) const STEPS_PER_VISIT: usize = 4;
 
-    /// The budget of a request whose replies may have so many bytes together.
+    /// Creates the budget for a request whose replies may total `bytes`.
     #[must_use]
     pub fn new(bytes: usize) -> Budget {
         Budget {
@@ -37,56 +37,56 @@ impl Budget {
         }
     }
 
-    /// A budget of so many steps, at most [`Budget::STEPS`], for work without a reply.
+    /// Creates a budget of `steps`, at most [`Budget::STEPS`], for work without a reply.
     #[must_use]
-    pub fn of_steps(steps: usize) -> Budget {
+    pub fn with_steps(steps: usize) -> Budget {
         Budget {
             steps,
             ..Budget::new(0)
         }
     }
 
-    /// The budget of a request on a value that may have so many bytes. A merge can make a value
-    /// larger than its limit, and clients must still be able to read it.
+    /// Creates the budget for a request, given the value size limit. It includes headroom, because
+    /// a merge can make a value exceed that limit, and clients must still be able to read it.
     #[must_use]
     pub fn for_values(bytes_max: usize) -> Budget {
         Budget::new(bytes_max.max(1 << 20).saturating_mul(3))
     }
 
-    /// Spends bytes.
+    /// Deducts reply bytes from the budget.
     ///
     /// # Errors
-    /// [`Error::OverBudget`], if fewer are left.
+    /// [`Error::OverBudget`] if too few bytes remain.
     pub fn spend_bytes(&mut self, bytes: usize) -> Result<(), Error> {
         self.is_exceeded |= bytes > self.bytes;
         self.bytes = self.bytes.checked_sub(bytes).ok_or(Error::OverBudget)?;
         Ok(())
     }
 
-    /// Spends steps.
+    /// Deducts steps from the budget.
     ///
     /// # Errors
-    /// [`Error::OverBudget`], if fewer are left.
+    /// [`Error::OverBudget`] if too few steps remain.
     pub fn spend_steps(&mut self, steps: usize) -> Result<(), Error> {
         self.is_exceeded |= steps > self.steps;
         self.steps = self.steps.checked_sub(steps).ok_or(Error::OverBudget)?;
         Ok(())
     }
 
-    /// The bytes that are left.
+    /// Returns the remaining reply bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The steps that are left.
+    /// Returns the remaining steps.
     #[must_use]
     pub fn steps(&self) -> usize {
         self.steps
     }
 
-    /// The steps that were spent. More than [`Budget::STEPS`] if the budget has rejected anything.
-    /// So a replica rejects a write to several keys that it could run only in part.
+    /// Returns the steps spent, or more than [`Budget::STEPS`] if any charge was rejected. That
+    /// makes a replica reject a multi-key write that it could only partly execute.
     #[must_use]
     pub fn steps_spent(&self) -> usize {
         if self.is_exceeded {
@@ -96,7 +96,7 @@ impl Budget {
         }
     }
 
-    /// Allows so many bytes again, because the replies so far were dropped.
+    /// Resets the byte budget after the replies so far have been discarded.
     pub(crate) fn set_bytes(&mut self, bytes: usize) {
         self.bytes = bytes;
     }

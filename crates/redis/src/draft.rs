@@ -7,22 +7,22 @@ use bytes::Bytes;
 
 use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Score};
 
-/// A value in memory, on which commands run one after the other.
+/// An in-memory value on which commands run sequentially.
 #[derive(Clone, Debug)]
 pub struct ValueBuffer {
     pub(crate) value: Option<RedisValue>,
-    /// When the value ends, in milliseconds since the Unix epoch.
+    /// When the value expires, in milliseconds since the Unix epoch.
     pub(crate) expires_ms: Option<u64>,
     pub(crate) now_ms: u64,
     /// The size of the value in bytes.
     pub(crate) bytes: usize,
     pub(crate) limits: ValueLimits,
     pub(crate) changes: ChangeSet,
-    /// Whether a value stays for now, although its new expiry time has passed.
+    /// Whether to keep the value temporarily even if its new expiry time has passed.
     defers_expiry: bool,
     /// Whether a collection may exceed its limits until [`ValueBuffer::check_deferred_limits`].
     defers_limits: bool,
-    /// The items and the bytes of the value when it was loaded or replaced.
+    /// The value's item count and size in bytes when it was loaded or replaced.
     initial_size: (usize, usize),
     has_added: bool,
     /// The stored size of the per-actor totals from which the numbers in the value were summed.
@@ -30,24 +30,24 @@ pub struct ValueBuffer {
     totals_bytes_max: usize,
 }
 
-/// The limits of a value.
+/// The size limits and default TTL of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueLimits {
     /// The maximum number of fields or elements.
     pub items_max: usize,
     /// The maximum size in bytes.
     pub bytes_max: usize,
-    /// The time to live of a new value for which no command sets one, in milliseconds.
+    /// The default TTL of new values, in milliseconds.
     pub ttl_ms: Option<u64>,
 }
 
 /// The changes made by commands.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ChangeSet {
-    /// Whether the value was replaced as a whole, or deleted. Everything below then belongs to the
-    /// new value. A delete also counts if the key had no value.
+    /// Whether the whole value was replaced or deleted, even if the key did not exist. The other
+    /// fields then refer to the new value.
     pub is_renewed: bool,
-    /// Whether a value began because there was none, or because the last part was removed.
+    /// Whether a new value was created, because the key did not exist or had been emptied.
     pub has_begun: bool,
     /// The increment applied to a numeric string.
     pub added: Option<Decimal>,
@@ -55,7 +55,7 @@ pub struct ChangeSet {
     pub fields: BTreeMap<Bytes, FieldChange>,
     /// Elements that were added (`true`) or removed.
     pub elements: BTreeMap<Bytes, bool>,
-    /// If a list has changed: for each element, its index before the changes. `None` for new ones.
+    /// If a list was modified, the original index of each element, or `None` for a new element.
     pub origins: Option<VecDeque<Option<usize>>>,
     /// Whether the expiry time has changed.
     pub has_new_end: bool,
@@ -64,34 +64,34 @@ pub struct ChangeSet {
 /// The change to a hash field or sorted set member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FieldChange {
-    /// It has a new text or score.
+    /// A new value or score was assigned.
     Assigned,
-    /// This was added to its number.
+    /// The hash field was incremented by this amount.
     Added(Decimal),
-    /// This was added to its score.
+    /// The member's score was incremented by this amount.
     AddedToScore(Score),
-    /// It was removed.
+    /// The field or member was removed.
     Removed,
 }
 
 impl ChangeSet {
-    /// Notes a change of a field or member, after the earlier ones.
-    pub(crate) fn note(&mut self, name: &Bytes, change: FieldChange) {
+    /// Records a change to a field or member, combining it with any earlier one.
+    pub(crate) fn record_field_change(&mut self, name: &Bytes, change: FieldChange) {
         use FieldChange::{Added, AddedToScore, Assigned};
-        let both = match (self.fields.get(name), change) {
+        let combined = match (self.fields.get(name), change) {
             (Some(Added(sum)), Added(by)) => Added(sum.plus(by)),
             (Some(AddedToScore(sum)), AddedToScore(by)) => AddedToScore(sum.plus(by)),
-            // An earlier command has assigned or removed it.
+            // Incrementing a field that this request assigned or removed amounts to an assignment.
             (Some(_), Added(_) | AddedToScore(_)) => Assigned,
             _ => change,
         };
-        self.fields.insert(name.clone(), both);
+        self.fields.insert(name.clone(), combined);
     }
 }
 
 impl ValueBuffer {
-    /// A draft that begins with this value, without limits. `expires_ms` is its expiry time and
-    /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
+    /// Creates a buffer without limits. `expires_ms` is the value's expiry time and `now_ms` the
+    /// wall-clock time, both in milliseconds since the Unix epoch.
     #[must_use]
     pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> ValueBuffer {
         let bytes = value.as_ref().map_or(0, RedisValue::bytes);
@@ -108,7 +108,7 @@ impl ValueBuffer {
     ) -> ValueBuffer {
         let items = value.as_ref().map_or(0, RedisValue::items);
         ValueBuffer {
-            expires_ms: expires_ms.filter(|_| value.is_some()),
+            expires_ms: if value.is_some() { expires_ms } else { None },
             bytes,
             value,
             now_ms,
@@ -127,7 +127,7 @@ impl ValueBuffer {
         }
     }
 
-    /// The same draft with these limits.
+    /// Sets the limits of the value.
     #[must_use]
     pub fn with_limits(self, limits: ValueLimits) -> ValueBuffer {
         ValueBuffer { limits, ..self }
@@ -154,7 +154,7 @@ impl ValueBuffer {
     /// Checks the size of the value at the end of a script or transaction.
     ///
     /// # Errors
-    /// If the value has grown beyond a limit. The draft must then be dropped.
+    /// If the value has grown beyond a limit. The buffer must then be discarded.
     pub fn check_deferred_limits(&self) -> Result<(), Error> {
         let (_, bytes) = self.initial_size;
         if let Some(RedisValue::List(_)) = self.value {
@@ -169,25 +169,25 @@ impl ValueBuffer {
         self.has_added
     }
 
-    /// The present value.
+    /// Returns the current value, or `None` if the key does not exist.
     #[must_use]
     pub fn value(&self) -> Option<&RedisValue> {
         self.value.as_ref()
     }
 
-    /// Takes the present value.
+    /// Consumes the buffer, and returns the current value.
     #[must_use]
     pub fn into_value(self) -> Option<RedisValue> {
         self.value
     }
 
-    /// The size of the present value, in bytes.
+    /// Returns the size of the current value, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// When the present value ends, in milliseconds since the Unix epoch.
+    /// Returns the value's expiry time, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn expires_ms(&self) -> Option<u64> {
         self.expires_ms
@@ -199,10 +199,10 @@ impl ValueBuffer {
         &self.changes
     }
 
-    /// Runs a command, and returns its reply. After an error, the value is as before.
+    /// Runs a command and returns its reply. A failed command leaves the value unchanged.
     pub fn run(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
-        let arguments = Arguments::new(command.command().name, command.arguments());
-        let arguments = arguments.with_seed(command.seed());
+        let arguments =
+            Arguments::new(command.command().name, command.arguments()).with_seed(command.seed());
         let items_before = self.items();
         let spent = budget.spend_steps(Budget::STEPS_PER_ITEM);
         let reply = spent.and_then(|()| command.function()(self, arguments, budget));
@@ -210,24 +210,27 @@ impl ValueBuffer {
         reply.into()
     }
 
-    /// Runs all commands of a transaction. An error that Redis has too is only a reply.
+    /// Runs all commands of a transaction. As in Redis, an ordinary error is returned as a reply,
+    /// and does not abort the transaction.
     ///
     /// # Errors
-    /// If the commands exceed [a limit](Error::is_limit). The draft must then be dropped.
+    /// If the commands exceed [a limit](Error::is_limit). The buffer must then be discarded.
     pub fn run_all<'a>(
         &mut self,
         commands: impl IntoIterator<Item = &'a KeyCommand>,
         budget: &mut Budget,
     ) -> Result<Vec<Reply>, Error> {
         self.defer_limits();
-        let run = |command| self.run(command, budget).within_limits();
-        let replies = commands.into_iter().map(run).collect::<Result<_, _>>()?;
+        let replies = commands
+            .into_iter()
+            .map(|command| self.run(command, budget).within_limits())
+            .collect::<Result<_, _>>()?;
         self.check_deferred_limits().map(|()| replies)
     }
 
-    /// Runs commands, one after the other, as far as the budget covers them. The caller must send
-    /// the rest in another request. The first command always gets a reply.
-    pub fn run_some<'a>(
+    /// Runs commands in order until the budget is exhausted. The caller must send the remaining
+    /// commands in another request. The first command always gets a reply.
+    pub fn run_within_budget<'a>(
         &mut self,
         commands: impl IntoIterator<Item = &'a KeyCommand>,
         budget: &mut Budget,
@@ -235,19 +238,19 @@ impl ValueBuffer {
         let mut replies = Vec::new();
         for command in commands {
             let reply = self.run(command, budget);
-            let is_over = reply.error() == Some(&Error::OverBudget);
-            if !is_over || replies.is_empty() {
+            let is_over_budget = reply.error() == Some(&Error::OverBudget);
+            if !is_over_budget || replies.is_empty() {
                 replies.push(reply);
             }
-            if is_over {
+            if is_over_budget {
                 break;
             }
         }
         replies
     }
 
-    /// Runs a command whose reply is dropped before the next one runs. So only its steps are gone
-    /// from the budget afterwards.
+    /// Runs a command whose reply is dropped before the next command runs, so the reply's bytes are
+    /// refunded to the budget.
     pub fn run_with_short_lived_reply(
         &mut self,
         command: &KeyCommand,
@@ -259,12 +262,12 @@ impl ValueBuffer {
         reply
     }
 
-    /// Runs commands that a script has run a moment ago on the same value, with
-    /// [`ValueBuffer::run_with_short_lived_reply`]. No time passes within a script. So if one of
-    /// their expiry times has passed since, the value ends only after the last command.
+    /// Replays commands that a script has just run on the same value, using
+    /// [`ValueBuffer::run_with_short_lived_reply`]. Time is frozen within a script, so an expiry
+    /// time that has passed since then takes effect only after the last command.
     ///
     /// # Errors
-    /// The first error of a command. The draft must then be dropped.
+    /// The first error of any command. The buffer must then be discarded.
     pub fn repeat<'a>(
         &mut self,
         commands: impl IntoIterator<Item = &'a KeyCommand>,
@@ -288,58 +291,62 @@ impl ValueBuffer {
         !self.defers_expiry && expires_ms.is_some_and(|end| end <= self.now_ms)
     }
 
-    /// The expiry time of a new value for which no command sets one.
-    pub(crate) fn default_end(&self) -> Option<u64> {
+    /// Returns the expiry time that the default TTL gives a new value.
+    pub(crate) fn default_expiry_ms(&self) -> Option<u64> {
         let ttl_ms = self.limits.ttl_ms;
         ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
     }
 
     /// The expiry time that the value keeps if a command replaces only its content.
-    pub(crate) fn kept_end(&self) -> Option<u64> {
+    pub(crate) fn retained_expiry_ms(&self) -> Option<u64> {
         match self.value {
             Some(_) => self.expires_ms,
-            None => self.default_end(),
+            None => self.default_expiry_ms(),
         }
     }
 
     /// Replaces the whole value.
-    pub(crate) fn renew(&mut self, value: RedisValue, expires_ms: Option<u64>) {
+    pub(crate) fn replace_value(&mut self, value: RedisValue, expires_ms: Option<u64>) {
         self.delete();
         if !self.has_passed(expires_ms) {
-            (self.bytes, self.expires_ms) = (value.bytes(), expires_ms);
+            self.bytes = value.bytes();
+            self.expires_ms = expires_ms;
             self.initial_size = (value.items(), self.bytes);
             self.value = Some(value);
         }
     }
 
-    /// The value. If there is none, `empty` begins, and does not hide what other regions begin at
-    /// the same time.
-    pub(crate) fn value_or(&mut self, empty: RedisValue) -> &mut RedisValue {
+    /// Returns the value, inserting `empty` if the key does not exist. Unlike a replacement, such a
+    /// new value does not hide values that other regions create concurrently.
+    pub(crate) fn get_or_insert(&mut self, empty: RedisValue) -> &mut RedisValue {
         if self.value.is_none() {
             self.changes.has_begun = true;
             self.initial_size = (0, 0);
-            self.expires_ms = self.default_end();
+            self.expires_ms = self.default_expiry_ms();
         }
         self.value.get_or_insert(empty)
     }
 
     pub(crate) fn delete(&mut self) {
-        (self.value, self.bytes, self.expires_ms) = (None, 0, None);
+        self.value = None;
+        self.bytes = 0;
+        self.expires_ms = None;
         self.changes = ChangeSet {
             is_renewed: true,
             ..ChangeSet::default()
         };
     }
 
-    /// A value without fields or elements does not exist.
+    /// Removes an empty collection, because Redis treats it as a missing key.
     pub(crate) fn drop_if_empty(&mut self) {
         if self.items() == 0 {
-            (self.value, self.expires_ms) = (None, None);
+            self.value = None;
+            self.expires_ms = None;
         }
     }
 
     /// Changes the expiry time. If it has passed, the value is deleted.
-    pub(crate) fn set_end(&mut self, expires_ms: Option<u64>) {
+    pub(crate) fn set_expiry(&mut self, expires_ms: Option<u64>) {
         if self.has_passed(expires_ms) {
             return self.delete();
         }
@@ -352,8 +359,8 @@ impl ValueBuffer {
         self.value.as_ref().map_or(0, RedisValue::items)
     }
 
-    /// Spends the steps for comparing all fields or elements with something.
-    pub(crate) fn spend_on_search(&self, budget: &mut Budget) -> Result<(), Error> {
+    /// Charges the budget for a linear search over all fields or elements.
+    pub(crate) fn charge_linear_scan(&self, budget: &mut Budget) -> Result<(), Error> {
         let visits = self.items() * Budget::STEPS_PER_VISIT;
         budget.spend_steps(visits + self.bytes / Budget::BYTES_PER_STEP)
     }
@@ -388,8 +395,8 @@ impl ValueBuffer {
         self.check_growth(items, bytes)
     }
 
-    /// Checks the new size of the value. If two regions have filled it beyond the limit, it may
-    /// still change as long as it does not grow.
+    /// Checks the new size of the value. A value that concurrent writes in several regions have
+    /// made oversized may still be modified, as long as it does not grow.
     pub(crate) fn check_size(&self, items: usize, bytes: usize) -> Result<(), Error> {
         let (items_before, bytes_before) = if self.defers_limits {
             self.initial_size
@@ -401,11 +408,12 @@ impl ValueBuffer {
     }
 }
 
-/// Checks the new size of a value in some unit. It may stay as large as it is at `present`.
-pub(crate) fn check_limit(unit: &str, new: usize, max: usize, present: usize) -> Result<(), Error> {
-    if new <= max.max(present) {
+/// Rejects a new size that exceeds both the limit and the `current` size.
+pub(crate) fn check_limit(unit: &str, new: usize, max: usize, current: usize) -> Result<(), Error> {
+    if new <= max.max(current) {
         return Ok(());
     }
-    let why = format!("value too large: {new} {unit} (limit {max}); split it across multiple keys");
-    Err(Error::TooLarge(why.into()))
+    let message =
+        format!("value too large: {new} {unit} (limit {max}); split it across multiple keys");
+    Err(Error::TooLarge(message.into()))
 }

@@ -6,7 +6,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use crate::{Error, KeyCommand, RedisValue, Reply, Score};
 
-/// The encoder has not written these bytes. The text says what is wrong.
+/// Malformed input, with a description of the problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(pub &'static str);
@@ -19,7 +19,7 @@ impl From<bytes::TryGetError> for DecodeError {
 
 const TRUNCATED: DecodeError = DecodeError("unexpected end of input");
 
-/// How deep replies are nested at most. The deepest is that of a scan, a list in a list.
+/// The maximum nesting depth of replies. The deepest real reply is a scan's: an array in an array.
 const DEPTH_MAX: usize = 4;
 
 /// The last byte of a command that belongs to a transaction.
@@ -41,7 +41,7 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Takes the number of things or bytes that follow. Each of them has at least one byte.
+/// Reads an item count or a byte length. Each item takes at least one byte, which bounds the count.
 fn take_count(rest: &mut Bytes) -> Result<usize, DecodeError> {
     let count = rest.try_get_u32()? as usize;
     (count <= rest.len()).then_some(count).ok_or(TRUNCATED)
@@ -60,8 +60,8 @@ fn take_score(rest: &mut Bytes) -> Result<Score, DecodeError> {
     Score::new(rest.try_get_f64()?).ok_or(DecodeError("score is NaN"))
 }
 
-/// Returns what was decoded, if nothing is left.
-fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, DecodeError> {
+/// Returns `decoded` if the input was fully consumed.
+fn reject_trailing_bytes<T>(decoded: T, rest: &Bytes) -> Result<T, DecodeError> {
     if rest.is_empty() {
         Ok(decoded)
     } else {
@@ -97,28 +97,31 @@ impl KeyCommand {
     /// Decodes the output of [`KeyCommand::encode`]. The command shares the memory of `bytes`.
     ///
     /// # Errors
-    /// If the bytes are no command on a key, or if it has more than `arguments_max` arguments.
+    /// If the bytes are not a valid single-key command, or have more than `arguments_max`
+    /// arguments.
     pub fn decode(mut bytes: Bytes, arguments_max: usize) -> Result<KeyCommand, DecodeError> {
         let name = take_bytes(&mut bytes)?;
         let count = take_count(&mut bytes)?;
         if count > arguments_max {
             return Err(DecodeError("too many arguments"));
         }
-        let arguments = (0..count).map(|_| take_bytes(&mut bytes));
-        let command = KeyCommand::new(&name, arguments.collect::<Result<_, _>>()?);
-        let mut command = command.ok_or(DecodeError("unknown command"))?;
+        let arguments = (0..count)
+            .map(|_| take_bytes(&mut bytes))
+            .collect::<Result<_, _>>()?;
+        let mut command =
+            KeyCommand::new(&name, arguments).ok_or(DecodeError("unknown command"))?;
         if command.command().is_random {
             command = command.with_seed(bytes.try_get_u64()?);
         }
         match bytes[..] {
             [IN_TRANSACTION] => Ok(command.in_transaction(true)),
-            _ => whole(command, &bytes),
+            _ => reject_trailing_bytes(command, &bytes),
         }
     }
 }
 
 impl RedisValue {
-    /// Appends the encoded value. Nothing may follow it, because a string has no length.
+    /// Appends the encoded value. It must come last, because a string has no length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
         out.reserve(self.bytes() + 8 * self.items() + 5);
         match self {
@@ -155,8 +158,8 @@ impl RedisValue {
         }
     }
 
-    /// The number of fields or elements that an encoded value announces, or 1 for a string.
-    pub(crate) fn items_in(mut bytes: Bytes) -> Result<usize, DecodeError> {
+    /// Reads the item count from an encoded value's header. A string counts as one item.
+    pub(crate) fn encoded_item_count(mut bytes: Bytes) -> Result<usize, DecodeError> {
         match bytes.try_get_u8()? {
             STRING => Ok(1),
             _ => take_count(&mut bytes),
@@ -166,7 +169,7 @@ impl RedisValue {
     /// Decodes the output of [`RedisValue::encode`]. The value shares the memory of `bytes`.
     ///
     /// # Errors
-    /// If the bytes are no value.
+    /// If the bytes are not a valid encoded value.
     pub fn decode(mut bytes: Bytes) -> Result<RedisValue, DecodeError> {
         let rest = &mut bytes;
         let value = match rest.try_get_u8()? {
@@ -193,14 +196,14 @@ impl RedisValue {
         };
         match value.items() {
             0 => Err(DecodeError("empty collection")),
-            _ => whole(value, rest),
+            _ => reject_trailing_bytes(value, rest),
         }
     }
 }
 
 impl Reply {
-    /// Encodes the replies to several commands. Errors that no command on a value returns keep only
-    /// their text.
+    /// Encodes the replies to several commands. Error variants that value commands never return are
+    /// encoded as text only.
     #[must_use]
     pub fn encode(replies: &[Reply]) -> Bytes {
         let mut out = BytesMut::new();
@@ -211,10 +214,10 @@ impl Reply {
     /// Decodes the output of [`Reply::encode`]. The replies share the memory of `bytes`.
     ///
     /// # Errors
-    /// If the bytes are no replies.
+    /// If the bytes are not a valid list of replies.
     pub fn decode(bytes: &Bytes) -> Result<Vec<Reply>, DecodeError> {
         let rest = &mut bytes.clone();
-        whole(take_replies(rest, 0)?, rest)
+        reject_trailing_bytes(take_replies(rest, 0)?, rest)
     }
 }
 
@@ -223,16 +226,19 @@ fn put_replies(out: &mut BytesMut, replies: &[Reply]) {
     replies.iter().for_each(|reply| put_reply(out, reply));
 }
 
-/// The first byte is the one that RESP3 has for the type. Errors and other types have letters.
+fn put_tagged_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
+    out.put_u8(tag);
+    put_bytes(out, bytes);
+}
+
+fn put_tagged_replies(out: &mut BytesMut, tag: u8, replies: &[Reply]) {
+    out.put_u8(tag);
+    put_replies(out, replies);
+}
+
+/// Encodes a reply, tagged with its RESP3 type byte. Specific errors and types that RESP3 lacks use
+/// letters.
 fn put_reply(out: &mut BytesMut, reply: &Reply) {
-    let text = |out: &mut BytesMut, mark, text: &[u8]| {
-        out.put_u8(mark);
-        put_bytes(out, text);
-    };
-    let list = |out: &mut BytesMut, mark, all: &[Reply]| {
-        out.put_u8(mark);
-        put_replies(out, all);
-    };
     match reply {
         Reply::Nil => out.put_u8(b'_'),
         Reply::NilArray => out.put_u8(b'N'),
@@ -245,17 +251,17 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
             out.put_u8(b',');
             out.put_f64(*number);
         }
-        Reply::Simple(simple) => text(out, b'+', simple.as_bytes()),
-        Reply::Bulk(bytes) => text(out, b'$', bytes),
-        Reply::Array(all) => list(out, b'*', all),
-        Reply::Map(all) => list(out, b'%', all),
-        Reply::Pairs(all) => list(out, b'P', all),
-        Reply::Set(all) => list(out, b'~', all),
+        Reply::Simple(simple) => put_tagged_bytes(out, b'+', simple.as_bytes()),
+        Reply::Bulk(bytes) => put_tagged_bytes(out, b'$', bytes),
+        Reply::Array(items) => put_tagged_replies(out, b'*', items),
+        Reply::Map(items) => put_tagged_replies(out, b'%', items),
+        Reply::Pairs(items) => put_tagged_replies(out, b'P', items),
+        Reply::Set(items) => put_tagged_replies(out, b'~', items),
         Reply::Error(Error::WrongType) => out.put_u8(b'W'),
         Reply::Error(Error::OverBudget) => out.put_u8(b'B'),
-        Reply::Error(Error::Invalid(sentence)) => text(out, b'I', sentence.as_bytes()),
-        Reply::Error(Error::TooLarge(sentence)) => text(out, b'L', sentence.as_bytes()),
-        Reply::Error(other) => text(out, b'-', other.to_string().as_bytes()),
+        Reply::Error(Error::Invalid(message)) => put_tagged_bytes(out, b'I', message.as_bytes()),
+        Reply::Error(Error::TooLarge(message)) => put_tagged_bytes(out, b'L', message.as_bytes()),
+        Reply::Error(other) => put_tagged_bytes(out, b'-', other.to_string().as_bytes()),
     }
 }
 

@@ -9,19 +9,19 @@ type Sentence = Cow<'static, str>;
 
 const OVER_BUDGET: &str = "command too expensive or reply too large; request fewer elements";
 
-/// Why a command has failed. A client gets the text of [`Display`](std::fmt::Display), whose first
-/// word is the code that libraries compare.
+/// A command error. The client receives its [`Display`](std::fmt::Display) text, whose first word
+/// is the error code that client libraries match on.
 ///
-/// The command has changed nothing, except after [`Error::Unconfirmed`] and [`Error::Other`].
+/// The command had no effect, except possibly after [`Error::Unconfirmed`] and [`Error::Other`].
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Error {
-    /// The command is malformed, or does not fit the value.
+    /// The command is malformed, or invalid for the current value.
     #[error("ERR {0}")]
     Invalid(Sentence),
     /// The key has a value of another type.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// Quorate does not have this command, or not in this form.
+    /// Quorate does not support this command, or this form of it.
     #[error("ERR {0}")]
     Unsupported(Sentence),
     /// A key, a value or a script exceeds a limit.
@@ -33,28 +33,28 @@ pub enum Error {
     /// Memory or disks are nearly full.
     #[error("OOM {0}")]
     OutOfMemory(Sentence),
-    /// The client must send a token first.
+    /// The client must authenticate first.
     #[error("NOAUTH {0}")]
     NoAuth(Sentence),
-    /// The token is not accepted.
+    /// The access token is invalid.
     #[error("WRONGPASS {0}")]
     WrongPass(Sentence),
-    /// The token does not allow this.
+    /// The access token lacks the required permission.
     #[error("NOPERM {0}")]
     NoPermission(Sentence),
-    /// The store cannot respond now. Some clients repeat the command after this code.
+    /// The store is temporarily unavailable. Some clients retry on this code.
     #[error("LOADING {0}")]
     Loading(Sentence),
-    /// Too few replicas are reachable. Some clients repeat the command after this code.
+    /// Too few replicas are reachable. Some clients retry on this code.
     #[error("NOREPLICAS {0}")]
     NoReplicas(Sentence),
-    /// The store cannot respond now, and clients must not repeat the command by themselves.
+    /// The store is temporarily unavailable, and clients must not retry automatically.
     #[error("ERR {0}")]
     Unavailable(Sentence),
-    /// The command may have been stored, as a whole or in part.
+    /// The outcome is unknown: the command may have been applied fully or in part.
     #[error("ERR {0}")]
     Unconfirmed(Sentence),
-    /// Any other error, with its code. For example, a script has raised it.
+    /// Any other error, such as one raised by a script. The message includes the error code.
     #[error("{0}")]
     Other(Sentence),
 }
@@ -67,25 +67,25 @@ impl Error {
     pub(crate) const NOT_FLOAT: Error = Error::invalid("value is not a valid float");
     pub(crate) const OVERFLOW: Error = Error::invalid("increment or decrement would overflow");
 
-    /// An [`Error::Invalid`] with a fixed sentence.
+    /// Creates an [`Error::Invalid`] with a static message.
     #[must_use]
-    pub const fn invalid(sentence: &'static str) -> Error {
-        Error::Invalid(Cow::Borrowed(sentence))
+    pub const fn invalid(message: &'static str) -> Error {
+        Error::Invalid(Cow::Borrowed(message))
     }
 
     /// The error for a command with too few or too many arguments.
     #[must_use]
-    pub fn wrong_number(name: &str) -> Error {
+    pub fn wrong_arity(name: &str) -> Error {
         Error::Invalid(format!("wrong number of arguments for '{name}' command").into())
     }
 
-    /// The error for a subcommand that Quorate does not have.
+    /// The error for an unsupported subcommand.
     #[must_use]
     pub fn unknown_subcommand(command: &str, subcommand: &str) -> Error {
         Error::Unsupported(format!("unknown subcommand '{subcommand}' of {command}").into())
     }
 
-    /// An error with this text: a code in capital letters, a space, and a sentence.
+    /// Creates an error from its full text: an uppercase code, a space, and a message.
     #[must_use]
     pub fn from_text(text: String) -> Error {
         Error::Other(text.into())
@@ -115,22 +115,22 @@ impl Error {
         }
     }
 
-    /// The length of its sentence, in bytes.
+    /// Returns the length of the message, in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {
             Error::WrongType | Error::OverBudget => 0,
-            Error::Invalid(sentence)
-            | Error::Unsupported(sentence)
-            | Error::TooLarge(sentence)
-            | Error::OutOfMemory(sentence)
-            | Error::NoAuth(sentence)
-            | Error::WrongPass(sentence)
-            | Error::NoPermission(sentence)
-            | Error::Loading(sentence)
-            | Error::NoReplicas(sentence)
-            | Error::Unavailable(sentence)
-            | Error::Unconfirmed(sentence)
-            | Error::Other(sentence) => sentence.len(),
+            Error::Invalid(message)
+            | Error::Unsupported(message)
+            | Error::TooLarge(message)
+            | Error::OutOfMemory(message)
+            | Error::NoAuth(message)
+            | Error::WrongPass(message)
+            | Error::NoPermission(message)
+            | Error::Loading(message)
+            | Error::NoReplicas(message)
+            | Error::Unavailable(message)
+            | Error::Unconfirmed(message)
+            | Error::Other(message) => message.len(),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Hash tags, as in the Redis Cluster specification.
 
-/// The *hash tag* of a key: what stands between its first `{` and the next `}`. If that is missing
-/// or empty, the hash tag is the whole key. The keys of one hash tag are stored together, as in
-/// Redis Cluster.
+/// Returns a key's *hash tag*: the bytes between its first `{` and the next `}`, or the whole key
+/// if they are missing or empty. As in Redis Cluster, keys with the same hash tag are stored
+/// together.
 ///
 /// ```
 /// assert_eq!(quorate_redis::hash_tag_of(b"cart:{ada}:items"), b"ada");
@@ -10,9 +10,12 @@
 /// ```
 #[must_use]
 pub fn hash_tag_of(key: &[u8]) -> &[u8] {
-    let between = || {
-        let rest = &key[key.iter().position(|byte| *byte == b'{')? + 1..];
-        Some(&rest[..rest.iter().position(|byte| *byte == b'}')?])
+    let Some(open) = key.iter().position(|byte| *byte == b'{') else {
+        return key;
     };
-    between().filter(|tag| !tag.is_empty()).unwrap_or(key)
+    let rest = &key[open + 1..];
+    match rest.iter().position(|byte| *byte == b'}') {
+        None | Some(0) => key,
+        Some(close) => &rest[..close],
+    }
 }

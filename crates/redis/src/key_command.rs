@@ -20,8 +20,10 @@ pub struct KeyCommand {
 
 impl PartialEq for KeyCommand {
     fn eq(&self, other: &Self) -> bool {
-        (self.command.name, &self.arguments) == (other.command.name, &other.arguments)
-            && (self.seed, self.is_in_transaction) == (other.seed, other.is_in_transaction)
+        self.command.name == other.command.name
+            && self.arguments == other.arguments
+            && self.seed == other.seed
+            && self.is_in_transaction == other.is_in_transaction
     }
 }
 
@@ -33,7 +35,7 @@ fn is_plain_expiry(arguments: &[Bytes]) -> bool {
 }
 
 impl KeyCommand {
-    pub(crate) fn of(command: &'static Command, arguments: Vec<Bytes>) -> KeyCommand {
+    pub(crate) fn from_row(command: &'static Command, arguments: Vec<Bytes>) -> KeyCommand {
         KeyCommand {
             command,
             arguments,
@@ -42,10 +44,11 @@ impl KeyCommand {
         }
     }
 
-    /// `None` if no command on a key has this name and so many arguments.
+    /// Looks up a single-key command. `None` if the name is unknown or the argument count is wrong.
     pub(crate) fn new(name: &[u8], arguments: Vec<Bytes>) -> Option<KeyCommand> {
-        let mut internal = [&RESTORE, &RESTORE_MORE, &VERSION, &IF_VERSION].into_iter();
-        let internal = internal.find(|command| command.name.as_bytes() == name);
+        let internal = [&RESTORE, &RESTORE_MORE, &VERSION, &IF_VERSION]
+            .into_iter()
+            .find(|command| command.name.as_bytes() == name);
         let command = internal.or_else(|| Command::named(name))?;
         let fits = match command.run {
             ExecutionMode::OneKey(_) => command.allows(arguments.len() + 2),
@@ -54,11 +57,11 @@ impl KeyCommand {
             }
             _ => false,
         };
-        fits.then(|| KeyCommand::of(command, arguments))
+        fits.then(|| KeyCommand::from_row(command, arguments))
     }
 
-    /// Reads a name and arguments with spaces between them, such as `EXPIRE 60 NX`. `None` if there
-    /// is no such command on a key.
+    /// Parses a space-separated command without its key, such as `EXPIRE 60 NX`. `None` if there is
+    /// no such single-key command.
     #[must_use]
     pub fn parse(line: &str) -> Option<KeyCommand> {
         let mut argv = line.split(' ').map(str::as_bytes);
@@ -66,28 +69,28 @@ impl KeyCommand {
         KeyCommand::new(name, argv.map(Bytes::copy_from_slice).collect())
     }
 
-    /// Replaces the whole value, for example by one from a backup. Clients and scripts cannot send
-    /// this command, because it is not in the table.
+    /// Creates a command that replaces the whole value, for example from a backup. Clients and
+    /// scripts cannot send it, because it is not in the command table.
     #[must_use]
     pub fn restore(value: &RedisValue) -> KeyCommand {
         let mut encoded = BytesMut::new();
         value.encode(&mut encoded);
-        KeyCommand::of(&RESTORE, vec![encoded.freeze()])
+        KeyCommand::from_row(&RESTORE, vec![encoded.freeze()])
     }
 
     /// Adds the next part of a collection that is too large for one [`KeyCommand::restore`].
     #[must_use]
     pub fn restore_more(part: &RedisValue) -> KeyCommand {
-        KeyCommand::of(&RESTORE_MORE, KeyCommand::restore(part).arguments)
+        KeyCommand::from_row(&RESTORE_MORE, KeyCommand::restore(part).arguments)
     }
 
-    /// Whether this command restores a value or a part. It checks the size of its value itself.
+    /// Whether this is a restore command, which checks its own size limits.
     #[must_use]
     pub fn is_restore(&self) -> bool {
         [RESTORE.name, RESTORE_MORE.name].contains(&self.command.name)
     }
 
-    /// Like [`KeyCommand::restore`], and the value gets this expiry time, or none at all.
+    /// Like [`KeyCommand::restore`], but also sets the expiry time. `None` means no TTL.
     pub(crate) fn restore_until(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
         let end_ms = end_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX));
         let mut command = KeyCommand::restore(value);
@@ -95,22 +98,24 @@ impl KeyCommand {
         command
     }
 
-    /// Asks for the version vector of a key, which covers its tombstones. It must be the only
-    /// command for its key, in a write without a condition.
+    /// Creates a command that returns a key's version vector, which also covers its tombstones. It
+    /// must be the only command for its key, in an unconditional write.
     #[must_use]
     pub fn version() -> KeyCommand {
-        KeyCommand::of(&VERSION, Vec::new())
+        KeyCommand::from_row(&VERSION, Vec::new())
     }
 
-    /// Rejects its write if the key may have been written since [`KeyCommand::version`] returned
-    /// this version, `age_ms` milliseconds ago. An empty version is that of an empty record.
+    /// Creates a guard that rejects the write if the key may have changed since
+    /// [`KeyCommand::version`] returned `version`, `age_ms` milliseconds ago. An empty version
+    /// represents an empty record.
     ///
-    /// It also rejects the write if this `generation` of the bucket was dropped, as by `FLUSHDB`. A
-    /// drop leaves no tombstones, so the version cannot show a value that it has removed.
+    /// The guard also rejects the write if this `generation` of the bucket was dropped, as by
+    /// `FLUSHDB`. A drop leaves no tombstones, so the version alone cannot detect it.
     #[must_use]
     pub fn if_version(version: Bytes, age_ms: u64, generation: u32) -> KeyCommand {
-        let [age_ms, generation] = [age_ms, generation.into()].map(|n| n.to_string().into());
-        KeyCommand::of(&IF_VERSION, vec![version, age_ms, generation])
+        let age_ms = age_ms.to_string().into();
+        let generation = generation.to_string().into();
+        KeyCommand::from_row(&IF_VERSION, vec![version, age_ms, generation])
     }
 
     /// The generation in [`KeyCommand::if_version`], if this is such a command.
@@ -148,20 +153,22 @@ impl KeyCommand {
         self.is_in_transaction
     }
 
-    /// How many bytes the command may create beyond its own size: the offset of a `SETRANGE`. 0 if
-    /// the command will be rejected, because a value may have only `bytes_max` bytes.
+    /// Returns how many bytes the command may allocate beyond its own size: the offset of a
+    /// `SETRANGE`. Returns 0 if the command will be rejected for exceeding `bytes_max`.
     #[must_use]
     pub fn padding_bytes(&self, bytes_max: usize) -> usize {
+        if self.command.name != "setrange" {
+            return 0;
+        }
         let offset = self
             .arguments
             .first()
-            .filter(|_| self.command.name == "setrange");
-        let offset = offset.and_then(|argument| usize::try_from(number(argument)?).ok());
+            .and_then(|argument| usize::try_from(number(argument)?).ok());
         offset.filter(|bytes| *bytes < bytes_max).unwrap_or(0)
     }
 
-    /// Gives a command that chooses at random its seed. With the same seed and value, it chooses
-    /// the same, because the commands of a script run twice. Other commands stay as they are.
+    /// Sets the seed of a randomized command, and has no effect on other commands. The same seed
+    /// and value produce the same result, which is necessary because a script's commands run twice.
     #[must_use]
     pub fn with_seed(self, seed: u64) -> KeyCommand {
         let seed = if self.command.is_random { seed } else { 0 };
@@ -172,13 +179,13 @@ impl KeyCommand {
         self.seed
     }
 
-    /// Its row of the table.
+    /// Returns the command's row in the command table.
     #[must_use]
     pub fn command(&self) -> &'static Command {
         self.command
     }
 
-    /// Its arguments, without the key.
+    /// Returns the arguments, excluding the key.
     #[must_use]
     pub fn arguments(&self) -> &[Bytes] {
         &self.arguments
@@ -191,15 +198,16 @@ impl KeyCommand {
         }
     }
 
-    /// Whether the command never changes anything.
+    /// Whether the command is read-only.
     #[must_use]
     pub fn only_reads(&self) -> bool {
         !self.command.writes()
     }
 
-    /// The only fields or elements that the command needs of a value. `None` if it needs all.
+    /// Returns the names of the fields or elements that the command reads. `None` if it needs the
+    /// whole value.
     #[must_use]
-    pub fn named_parts(&self) -> Option<&[Bytes]> {
+    pub fn referenced_names(&self) -> Option<&[Bytes]> {
         matches!(self.command.effect, Effect::ReadsNamed).then_some(&self.arguments)
     }
 
@@ -219,27 +227,31 @@ impl KeyCommand {
         self.command.writes() && !matches!(self.command.effect, Effect::Removes)
     }
 
-    /// Whether the command may add to a number.
+    /// Whether the command may increment a number.
     #[must_use]
     pub fn counts(&self) -> bool {
         matches!(self.command.effect, Effect::Counts)
     }
 
-    /// Whether these commands must know the present value of their key. Conditions, removals and
-    /// reads must. Increments and additions need not, because they merge with the value later.
-    /// Their replies count only the part of the value that is known.
+    /// Whether these commands require the key's current value. Conditional commands, removals and
+    /// reads do. Increments and additions do not, because they merge with the value later; their
+    /// replies reflect only the known part of the value.
     ///
-    /// `is_present` says that the key is known to have a value, or a part of one.
+    /// `is_present` is true if the key is known to have at least part of a value.
     pub fn any_needs_value<'a>(
         commands: impl IntoIterator<Item = &'a KeyCommand>,
         mut is_present: bool,
     ) -> bool {
         // The value is known after a command that replaces it.
-        for command in commands.into_iter().take_while(|one| !one.is_blind()) {
+        for command in commands
+            .into_iter()
+            .take_while(|command| !command.is_blind())
+        {
             let is_unconditional = match command.command.name {
                 "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
                 "zadd" => !has_condition(&command.arguments),
-                // Otherwise, the counter of a rate limiter would be created and never expire.
+                // Allow a plain EXPIRE on an existing key, or a rate limiter's counter would be
+                // created and never expire.
                 "expire" | "pexpire" | "expireat" | "pexpireat" => {
                     is_present && is_plain_expiry(&command.arguments)
                 }
@@ -253,7 +265,7 @@ impl KeyCommand {
         false
     }
 
-    /// Whether the effect and the reply are the same whatever the key has.
+    /// Whether the effect and the reply are independent of the key's current value.
     #[must_use]
     pub fn is_blind(&self) -> bool {
         matches!(self.command.effect, Effect::Replaces(is_blind) if is_blind(&self.arguments))

@@ -1,8 +1,9 @@
 //! The Redis command set and its protocol (RESP2 and RESP3), as in Redis 7.2, on values in memory.
 //! This crate knows nothing of replication, sockets or clocks.
 //!
-//! A command is one row of the table ([`Command`]) and one function. Both are in the file of its
-//! type in `commands/`. The frontend, scripts, `COMMAND`, metrics and replicas all use this table.
+//! Each command consists of a row in the command table ([`Command`]) and a handler, both in its
+//! data type's module under `commands/`. The frontend, scripts, `COMMAND`, metrics and replicas all
+//! use this table.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -10,18 +11,18 @@
 //!
 //! let argv = ["INCRBY", "visits", "5"].map(Bytes::from);
 //! let command = Command::of(&argv)?;
-//! let (key, on_key) = command.on_keys(&argv[1..]).next().unwrap();
+//! let (key, on_key) = command.split_by_key(&argv[1..]).next().unwrap();
 //! assert_eq!(key, "visits");
 //!
 //! // The key has no value yet.
-//! let mut draft = ValueBuffer::new(None, None, 1_800_000_000_000);
-//! assert_eq!(draft.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
-//! assert_eq!(draft.changes().added, Some(5.into()));
+//! let mut buffer = ValueBuffer::new(None, None, 1_800_000_000_000);
+//! assert_eq!(buffer.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
+//! assert_eq!(buffer.changes().added, Some(5.into()));
 //! # Ok::<(), quorate_redis::Error>(())
 //! ```
 //!
-//! *Invariant:* a command spends its [`Budget`] before it does the work. After an error, the value
-//! is as before.
+//! *Invariant:* a command charges its [`Budget`] before it does the work. A failed command leaves
+//! the value unchanged.
 
 mod arguments;
 mod budget;
@@ -48,10 +49,10 @@ pub use encoding::DecodeError;
 pub use error::Error;
 pub use hash_tag::hash_tag_of;
 pub use key_command::KeyCommand;
-pub use numbers::{Decimal, Score, double_text};
+pub use numbers::{Decimal, Score, format_double};
 pub use pattern::Pattern;
 pub use reply::Reply;
-pub use subcommands::rejection_of;
+pub use subcommands::rejection_reason;
 pub use table::{
     Command, Effect, ExecutionMode, FrontendCommand, KeyScope, Outcome, ReplyAggregation,
 };

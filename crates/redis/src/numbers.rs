@@ -1,4 +1,4 @@
-//! Numbers with fractions: the scores of sorted sets, and the decimals in strings and fields.
+//! Non-integer numbers: sorted set scores, and fixed-point decimals for strings and hash fields.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -6,16 +6,17 @@ use std::fmt::{self, Display};
 
 use crate::{Error, number};
 
-/// Reads a double in any notation. It may be infinite, or too small or large for its type.
-pub(crate) fn double(text: &[u8]) -> Option<f64> {
+/// Parses a double in any notation, rejecting only NaN. It may be infinite, or may have overflowed
+/// or underflowed.
+pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     let number: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
     (!number.is_nan()).then_some(number)
 }
 
-/// Writes a double as Redis does: with the fewest digits that identify it, and with an exponent
-/// if it is very large or small, or has many digits on both sides of its point.
+/// Formats a double as Redis does: with the shortest digits that round-trip, and in scientific
+/// notation if it is very large or small, or has many digits on both sides of the decimal point.
 #[must_use]
-pub fn double_text(number: f64) -> String {
+pub fn format_double(number: f64) -> String {
     if number.is_nan() {
         return "nan".to_owned();
     }
@@ -43,30 +44,33 @@ pub fn double_text(number: f64) -> String {
 pub struct Score(f64);
 
 impl Score {
-    /// `None` for NaN.
+    /// Creates a score. Returns `None` for NaN.
     #[must_use]
     pub fn new(number: f64) -> Option<Score> {
         // Adding 0 turns -0 into 0.
         (!number.is_nan()).then_some(Score(number + 0.0))
     }
 
-    /// Reads a score as Redis does. `None` also if a double cannot hold the number.
+    /// Parses a score as Redis does. Returns `None` for invalid input, overflow or underflow.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Score> {
-        let number = double(text)?;
+        let number = parse_double(text)?;
         let mut digits = text.iter().take_while(|byte| !b"eE".contains(byte));
-        let is_lost = (number == 0.0 || number.is_infinite())
+        let is_out_of_range = (number == 0.0 || number.is_infinite())
             && digits.any(|digit| matches!(digit, b'1'..=b'9'));
-        Score::new(number).filter(|_| !is_lost)
+        if is_out_of_range {
+            return None;
+        }
+        Score::new(number)
     }
 
-    /// The number.
+    /// Returns the score as an `f64`.
     #[must_use]
     pub fn get(self) -> f64 {
         self.0
     }
 
-    /// The sum. Opposite infinities make 0, because a merge cannot fail.
+    /// Adds two scores. Opposite infinities sum to 0 instead of NaN, because a merge must not fail.
     #[must_use]
     pub fn plus(self, other: Score) -> Score {
         Score::new(self.0 + other.0).unwrap_or_default()
@@ -89,22 +93,23 @@ impl PartialOrd for Score {
 
 impl Display for Score {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&double_text(self.0))
+        f.write_str(&format_double(self.0))
     }
 }
 
-/// A number with 17 decimal places, as many as Redis prints. Sums are exact, so they do not depend
-/// on their order. The field counts units of the last place.
+/// A fixed-point number with 17 decimal places, as many as Redis prints, stored in units of 10^-17.
+/// Addition is exact, and therefore independent of order.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Decimal(pub i128);
 
 impl Decimal {
     const PLACES: u32 = 17;
-    /// The units of the number 1.
+    /// The internal representation of 1.
     pub const ONE: i128 = 10i128.pow(Decimal::PLACES);
-    /// Commands keep numbers below 10^20. So 128 bits have room for what several regions add.
+    /// Commands keep numbers below 10^20, which leaves headroom in 128 bits for concurrent
+    /// increments from several regions.
     const LIMIT: u128 = 10u128.pow(20 + Decimal::PLACES);
-    /// A longer text is no number. A string of megabytes would be read for each increment.
+    /// Longer strings are not parsed as numbers. Otherwise each increment could scan megabytes.
     const TEXT_BYTES_MAX: usize = 512;
 
     pub(crate) const INFINITE: Error = Error::invalid("increment would produce NaN or Infinity");
@@ -112,47 +117,49 @@ impl Decimal {
         "floating-point value out of range: must be below 1e20",
     ));
 
-    /// Reads a number in any notation, and rounds it to the last place.
+    /// Parses a number in any notation, and rounds it to 17 decimal places.
     ///
     /// # Errors
-    /// If the text is no number, or if the number is too large.
+    /// If the text is not a number, or the number is too large.
     pub fn parse(text: &[u8]) -> Result<Decimal, Error> {
         if let Some(whole) = number(text) {
             return Ok(whole.into());
         }
         let short = Some(text).filter(|text| text.len() <= Decimal::TEXT_BYTES_MAX);
-        let rough = short.and_then(double).ok_or(Error::NOT_FLOAT)?;
+        let approximate = short.and_then(parse_double).ok_or(Error::NOT_FLOAT)?;
         if !text.iter().any(u8::is_ascii_digit) {
             return Err(Decimal::INFINITE);
         }
-        if rough.abs() > 1e20 {
+        if approximate.abs() > 1e20 {
             return Err(Decimal::TOO_LARGE);
         }
-        if rough == 0.0 {
+        if approximate == 0.0 {
             return Ok(Decimal(0));
         }
         let text = String::from_utf8_lossy(text);
-        let text = text.trim_start_matches(['+', '-']);
-        let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let unsigned = text.trim_start_matches(['+', '-']);
+        let (digits, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
         let exponent: i16 = exponent.parse().or(Err(Error::NOT_FLOAT))?;
         let before_point = digits.find('.').unwrap_or(digits.len());
-        // One more place decides the rounding.
+        // Keep one extra digit for rounding.
         let places = isize::from(exponent) + Decimal::PLACES as isize + 1;
-        let digits = digits.bytes().filter(u8::is_ascii_digit);
-        let digits = digits.chain(std::iter::repeat(b'0'));
-        let digits = digits.take(before_point.saturating_add_signed(places));
+        let digits = digits
+            .bytes()
+            .filter(u8::is_ascii_digit)
+            .chain(std::iter::repeat(b'0'))
+            .take(before_point.saturating_add_signed(places));
         let tenths = digits.fold(0, |sum, digit| sum * 10 + i128::from(digit - b'0'));
-        Ok(Decimal((tenths + 5) / 10 * rough.signum() as i128))
+        Ok(Decimal((tenths + 5) / 10 * approximate.signum() as i128))
     }
 
-    /// The sum. It wraps around, because the total of one actor can grow for ever while another
-    /// actor subtracts as much. The sum of both totals is still right.
+    /// Adds with wraparound. One actor's total can grow without bound while another actor subtracts
+    /// as much, and the sum of both totals is still correct.
     #[must_use]
     pub fn plus(self, other: Decimal) -> Decimal {
         Decimal(self.0.wrapping_add(other.0))
     }
 
-    /// The sum, if a command may store it.
+    /// Adds two numbers, and fails if the result exceeds the limit for stored values.
     pub(crate) fn plus_within_limit(self, other: Decimal) -> Result<Decimal, Error> {
         let sum = Some(self.plus(other)).filter(|sum| sum.0.unsigned_abs() < Decimal::LIMIT);
         sum.ok_or(Decimal::TOO_LARGE)
@@ -167,7 +174,8 @@ impl From<i64> for Decimal {
 
 impl Display for Decimal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, fraction) = (self.0 / Decimal::ONE, (self.0 % Decimal::ONE).abs());
+        let whole = self.0 / Decimal::ONE;
+        let fraction = (self.0 % Decimal::ONE).abs();
         if fraction == 0 {
             return write!(f, "{whole}");
         }

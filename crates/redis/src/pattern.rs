@@ -2,11 +2,11 @@
 
 use crate::{Budget, Error};
 
-/// The longest pattern, in bytes. No key is longer, even if it has only special characters.
+/// The maximum pattern length in bytes. It fits the longest key with every character escaped.
 const BYTES_MAX: usize = 2 << 10;
 
-/// A pattern. `*` stands for any bytes, `?` for one byte, `[a-c]` and `[^a-c]` for one byte that is
-/// or is not in the list, and `\` takes the next byte as it is.
+/// A compiled glob pattern. `*` matches any sequence of bytes, `?` any single byte, `[a-c]` a byte
+/// in the class and `[^a-c]` a byte outside it. `\` escapes the next byte.
 #[derive(Clone, Debug)]
 pub struct Pattern(Vec<Token>);
 
@@ -14,36 +14,36 @@ pub struct Pattern(Vec<Token>);
 enum Token {
     /// `*`.
     Any,
-    /// One byte out of these.
+    /// Matches one byte in the set.
     OneOf(ByteSet),
 }
 
-/// A bit for each byte.
+/// A bitset of byte values.
 #[derive(Clone, Copy, Default, Debug)]
 struct ByteSet([u64; 4]);
 
 impl ByteSet {
-    fn with(mut self, from: u8, to: u8) -> ByteSet {
+    fn with_range(mut self, from: u8, to: u8) -> ByteSet {
         for byte in from.min(to)..=from.max(to) {
             self.0[usize::from(byte / 64)] |= 1 << (byte % 64);
         }
         self
     }
 
-    fn others(self) -> ByteSet {
+    fn complement(self) -> ByteSet {
         ByteSet(self.0.map(|bits| !bits))
     }
 
-    fn has(&self, byte: u8) -> bool {
+    fn contains(&self, byte: u8) -> bool {
         self.0[usize::from(byte / 64)] & (1 << (byte % 64)) != 0
     }
 }
 
 impl Pattern {
-    /// Reads a pattern.
+    /// Compiles a pattern.
     ///
     /// # Errors
-    /// If it is longer than any key, or if the budget is used up.
+    /// If the pattern is too long, or the budget is exhausted.
     pub fn new(mut rest: &[u8], budget: &mut Budget) -> Result<Pattern, Error> {
         if rest.len() > BYTES_MAX {
             return Err(Error::TooLarge(
@@ -51,63 +51,67 @@ impl Pattern {
             ));
         }
         budget.spend_steps(rest.len() * Budget::STEPS_PER_ITEM)?;
-        let (mut tokens, none) = (Vec::new(), ByteSet::default());
+        let mut tokens = Vec::new();
+        let none = ByteSet::default();
         loop {
             let bytes;
             (bytes, rest) = match rest {
                 [] => return Ok(Pattern(tokens)),
-                [b'*', others @ ..] => {
+                [b'*', tail @ ..] => {
                     tokens.push(Token::Any);
-                    rest = others;
+                    rest = tail;
                     continue;
                 }
-                [b'?', others @ ..] => (none.others(), others),
-                [b'[', b'^', others @ ..] => {
-                    let (bytes, others) = list(others);
-                    (bytes.others(), others)
+                [b'?', tail @ ..] => (none.complement(), tail),
+                [b'[', b'^', tail @ ..] => {
+                    let (bytes, tail) = parse_class(tail);
+                    (bytes.complement(), tail)
                 }
-                [b'[', others @ ..] => list(others),
-                [b'\\', byte, others @ ..] | [byte, others @ ..] => {
-                    (none.with(*byte, *byte), others)
+                [b'[', tail @ ..] => parse_class(tail),
+                [b'\\', byte, tail @ ..] | [byte, tail @ ..] => {
+                    (none.with_range(*byte, *byte), tail)
                 }
             };
             tokens.push(Token::OneOf(bytes));
         }
     }
 
-    /// Whether a text matches. This takes at most as many steps as the product of both lengths:
-    /// after a mismatch, only the last `*` is tried again with one byte more.
+    /// Whether `text` matches. Takes at most pattern length times text length steps, because a
+    /// mismatch only backtracks to the last `*`, which then consumes one more byte.
     ///
     /// # Errors
-    /// If the budget is used up.
+    /// If the budget is exhausted.
     pub fn matches(&self, text: &[u8], budget: &mut Budget) -> Result<bool, Error> {
-        let (mut tokens, mut rest) = (&self.0[..], text);
+        let mut tokens = &self.0[..];
+        let mut rest = text;
         let mut last_any: Option<(&[Token], &[u8])> = None;
         loop {
             budget.spend_steps(1)?;
             (tokens, rest) = match (tokens, rest, last_any) {
                 ([], [], _) | ([Token::Any], ..) => return Ok(true),
                 ([Token::Any, after @ ..], ..) => *last_any.insert((after, rest)),
-                ([Token::OneOf(bytes), after @ ..], [byte, others @ ..], _) if bytes.has(*byte) => {
-                    (after, others)
+                ([Token::OneOf(bytes), after @ ..], [byte, tail @ ..], _)
+                    if bytes.contains(*byte) =>
+                {
+                    (after, tail)
                 }
-                (.., Some((after, [_, others @ ..]))) => *last_any.insert((after, others)),
+                (.., Some((after, [_, tail @ ..]))) => *last_any.insert((after, tail)),
                 _ => return Ok(false),
             };
         }
     }
 }
 
-/// The bytes of a list in brackets, and what follows it.
-fn list(mut rest: &[u8]) -> (ByteSet, &[u8]) {
+/// Parses a character class after its opening bracket. Returns the class and the remaining pattern.
+fn parse_class(mut rest: &[u8]) -> (ByteSet, &[u8]) {
     let mut bytes = ByteSet::default();
     loop {
         (bytes, rest) = match rest {
             [] => return (bytes, rest),
-            [b'\\', byte, others @ ..] => (bytes.with(*byte, *byte), others),
-            [b']', others @ ..] => return (bytes, others),
-            [from, b'-', to, others @ ..] if *to != b']' => (bytes.with(*from, *to), others),
-            [byte, others @ ..] => (bytes.with(*byte, *byte), others),
+            [b'\\', byte, tail @ ..] => (bytes.with_range(*byte, *byte), tail),
+            [b']', tail @ ..] => return (bytes, tail),
+            [from, b'-', to, tail @ ..] if *to != b']' => (bytes.with_range(*from, *to), tail),
+            [byte, tail @ ..] => (bytes.with_range(*byte, *byte), tail),
         };
     }
 }
@@ -149,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_costs_as_much_as_a_short_one() {
+    fn match_cost_is_independent_of_class_size() {
         let text = "a".repeat(1_000);
         let long = format!("*[{}]", "b".repeat(2_040));
         assert_eq!(matches(&long, &text), matches("*[b]", &text));
     }
 
     #[test]
-    fn a_search_ends_with_its_budget() {
+    fn matching_stops_when_the_budget_is_exhausted() {
         let pattern = format!("*{}b", "a".repeat(2_000));
         let (is_match, _) = matches(&pattern, &"a".repeat(100_000));
         assert_eq!(is_match, Err(Error::OverBudget));

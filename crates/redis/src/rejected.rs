@@ -1,11 +1,11 @@
-//! The commands of Redis that Quorate does not have.
+//! Unsupported Redis commands, with a hint for each.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::table::by_name;
+use crate::table::with_lowercase_name;
 use crate::{Error, shown};
 
 /// Commands of Redis that Quorate rejects, and why.
@@ -88,35 +88,39 @@ const REJECTED: &[(&str, &str)] = &[
     ),
 ];
 
-/// The name of a command, and the reason against it.
+/// The name of an unsupported command, and the reason for rejecting it.
 type Rejected = (&'static str, &'static str);
 
 static BY_NAME: LazyLock<BTreeMap<&[u8], Rejected>> = LazyLock::new(|| {
-    let all = REJECTED.iter().flat_map(|(names, why)| {
-        let names = names.split_ascii_whitespace();
-        names.map(|name| (name.as_bytes(), (name, *why)))
-    });
-    all.collect()
+    REJECTED
+        .iter()
+        .flat_map(|(names, reason)| {
+            names
+                .split_ascii_whitespace()
+                .map(|name| (name.as_bytes(), (name, *reason)))
+        })
+        .collect()
 });
 
-/// The rejected command with this name, in small or capital letters.
+/// Looks up an unsupported command by name, ignoring case.
 pub(crate) fn find(name: &[u8]) -> Option<Rejected> {
-    by_name(name, |name| BY_NAME.get(name).copied())
+    with_lowercase_name(name, |name| BY_NAME.get(name).copied())
 }
 
 /// The error for a command that is not in the table.
 pub(crate) fn error(name: &[u8], arguments: &[Bytes]) -> Error {
-    let more = match find(name) {
-        Some((_, why)) => format!(": {why}"),
+    let detail = match find(name) {
+        Some((_, reason)) => format!(": {reason}"),
         None => {
-            let first = arguments.iter().take(8);
-            let first: String = first
+            let first: String = arguments
+                .iter()
+                .take(8)
                 .map(|argument| format!("'{}' ", shown(argument)))
                 .collect();
             format!(", with args beginning with: {first}")
         }
     };
-    Error::Unsupported(format!("unknown command '{}'{more}", shown(name)).into())
+    Error::Unsupported(format!("unknown command '{}'{detail}", shown(name)).into())
 }
 
 #[cfg(test)]

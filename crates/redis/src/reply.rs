@@ -4,34 +4,33 @@ use bytes::Bytes;
 
 use crate::{Budget, Error};
 
-/// The response to one command. The frontend writes it in the version of the protocol that its
-/// client speaks.
+/// The reply to one command. The frontend serializes it in the client's RESP version.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
-    /// There is no value.
+    /// A null value.
     Nil,
-    /// There is no list. Only clients of the older protocol can tell it from [`Reply::Nil`].
+    /// A null array. Only RESP2 distinguishes it from [`Reply::Nil`].
     NilArray,
-    /// A short text without line breaks, such as `OK`.
+    /// A simple string without line breaks, such as `OK`.
     Simple(String),
-    /// The command has failed.
+    /// An error reply.
     Error(Error),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// A number with a fraction. Clients of the older protocol get it as text.
+    /// A floating-point number. RESP2 clients receive it as a string.
     Double(f64),
-    /// True or false. Clients of the older protocol get 1 or 0.
+    /// A boolean. RESP2 clients receive 1 or 0.
     Bool(bool),
-    /// Bytes.
+    /// A binary-safe bulk string.
     Bulk(Bytes),
-    /// A list.
+    /// An array.
     Array(Vec<Reply>),
-    /// A list of pairs: keys and values in turn. Clients of the older protocol get a flat list.
+    /// A map, stored as alternating keys and values. RESP2 clients receive a flat array.
     Map(Vec<Reply>),
-    /// Like [`Reply::Map`], but in an order, and keys may repeat. Clients of the newer protocol get
-    /// a list of two for each pair.
+    /// Like [`Reply::Map`], but ordered, and keys may repeat. RESP3 clients receive a two-element
+    /// array per pair.
     Pairs(Vec<Reply>),
-    /// A list without an order.
+    /// An unordered set.
     Set(Vec<Reply>),
 }
 
@@ -45,39 +44,39 @@ impl Reply {
     /// Overhead per reply and per element, in bytes: its in-memory size and wire header.
     pub const BYTES: usize = 64;
 
-    /// `OK`.
+    /// Returns the simple string `OK`.
     #[must_use]
     pub fn ok() -> Reply {
         Reply::Simple("OK".to_owned())
     }
 
-    /// 1 for true, and 0 for false.
+    /// Returns the integer reply 1 for true, or 0 for false.
     #[must_use]
     pub fn flag(is_set: bool) -> Reply {
         Reply::Int(is_set.into())
     }
 
-    /// The number of things.
+    /// Returns an integer reply, saturating at `i64::MAX`.
     #[must_use]
     pub fn count(count: usize) -> Reply {
         Reply::Int(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// These bytes.
+    /// Returns a bulk string reply.
     #[must_use]
     pub fn bulk(bytes: impl Into<Bytes>) -> Reply {
         Reply::Bulk(bytes.into())
     }
 
-    /// A part of a value, or [`Reply::Nil`]. Commands build their replies with this function, so
-    /// that the budget covers each part before the next one is added.
+    /// Returns a bulk string or [`Reply::Nil`], and charges it to the budget. Commands build their
+    /// replies with this function, so that each element is paid for before the next is added.
     pub(crate) fn part(part: Option<&Bytes>, budget: &mut Budget) -> Result<Reply, Error> {
         part.cloned()
             .map_or(Reply::Nil, Reply::Bulk)
             .charged_to(budget)
     }
 
-    /// The same reply, once the budget has covered it.
+    /// Charges the reply's cost to the budget, and returns the reply.
     pub(crate) fn charged_to(self, budget: &mut Budget) -> Result<Reply, Error> {
         // Bytes alone do not bound the work, because those of a dropped reply are refunded.
         budget.spend_steps(Budget::STEPS_PER_VISIT)?;
@@ -85,26 +84,27 @@ impl Reply {
         Ok(self)
     }
 
-    /// The names of fields or members. With `reply_of`, the text or the score follows each name.
-    pub(crate) fn named<'a, V>(
+    /// Builds a reply that lists field or member names. If `reply_of` is given, each name is
+    /// followed by its value or score.
+    pub(crate) fn from_entries<'a, V>(
         parts: impl IntoIterator<Item = (&'a Bytes, V)>,
         reply_of: Option<impl Fn(V) -> Reply>,
         budget: &mut Budget,
     ) -> Result<Reply, Error> {
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         for (name, value) in parts {
-            all.push(Reply::part(Some(name), budget)?);
+            items.push(Reply::part(Some(name), budget)?);
             if let Some(reply_of) = &reply_of {
-                all.push(reply_of(value).charged_to(budget)?);
+                items.push(reply_of(value).charged_to(budget)?);
             }
         }
         Ok(match reply_of {
-            Some(_) => Reply::Pairs(all),
-            None => Reply::Array(all),
+            Some(_) => Reply::Pairs(items),
+            None => Reply::Array(items),
         })
     }
 
-    /// Several parts of a value. See [`Reply::part`].
+    /// Applies [`Reply::part`] to each item.
     pub(crate) fn parts<'a>(
         parts: impl Iterator<Item = &'a Bytes>,
         budget: &mut Budget,
@@ -121,10 +121,11 @@ impl Reply {
         }
     }
 
-    /// The reply itself, which may be an error that Redis has too.
+    /// Turns a limit error into `Err`, and passes all other replies through, including ordinary
+    /// Redis errors.
     ///
     /// # Errors
-    /// If its command has exceeded [a limit](Error::is_limit).
+    /// If the command exceeded [a limit](Error::is_limit).
     pub fn within_limits(self) -> Result<Reply, Error> {
         match self {
             Reply::Error(error) if error.is_limit() => Err(error),
@@ -132,7 +133,7 @@ impl Reply {
         }
     }
 
-    /// The memory that it takes at most, in bytes.
+    /// Returns an upper bound on the reply's memory usage, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         Reply::BYTES
@@ -142,9 +143,10 @@ impl Reply {
                 Reply::Simple(text) => text.len(),
                 Reply::Error(error) => error.len(),
                 Reply::Bulk(bytes) => bytes.len(),
-                Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) | Reply::Set(all) => {
-                    all.iter().map(Reply::size).sum()
-                }
+                Reply::Array(items)
+                | Reply::Map(items)
+                | Reply::Pairs(items)
+                | Reply::Set(items) => items.iter().map(Reply::size).sum(),
             }
     }
 }

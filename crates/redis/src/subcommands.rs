@@ -2,7 +2,7 @@
 
 use crate::{Command, rejected};
 
-/// The commands that Quorate has only in part, with the subcommands that always work.
+/// Partially supported commands, with the subcommands that always work.
 const IN_PART: &[(&str, &str)] = &[
     (
         "client",
@@ -15,20 +15,24 @@ const IN_PART: &[(&str, &str)] = &[
     ("script", "exists flush load"),
 ];
 
-/// Why Quorate rejects a command that another server has counted. `None` if Quorate has it. Both
-/// names are in small letters.
+/// Returns the reason why Quorate would reject a command from another server's command statistics,
+/// or `None` if it is supported. Both names must be lowercase.
 #[must_use]
-pub fn rejection_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
+pub fn rejection_reason(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
     if Command::named(name.as_bytes()).is_none() {
         let known = rejected::find(name.as_bytes());
-        return Some(known.map_or("unsupported command", |(_, why)| why));
+        return Some(known.map_or("unsupported command", |(_, reason)| reason));
     }
     let working = IN_PART.iter().find(|(command, _)| *command == name);
     match (name, subcommand.zip(working)) {
         ("config", Some(("set", _))) => {
             Some("settings that affect command behavior cannot be changed")
         }
-        (_, Some((subcommand, (_, all)))) if !all.split(' ').any(|one| one == subcommand) => {
+        (_, Some((subcommand, (_, supported))))
+            if !supported
+                .split(' ')
+                .any(|candidate| candidate == subcommand) =>
+        {
             Some("unsupported subcommand")
         }
         _ => None,

@@ -26,93 +26,92 @@ static BY_NAME: LazyLock<BTreeMap<&[u8], &Command>> = LazyLock::new(|| {
         .collect()
 });
 
-/// No command has a longer name.
+/// An upper bound on the length of command names.
 const NAME_BYTES_MAX: usize = 24;
 
-/// A row of the table.
+/// A row of the command table.
 #[derive(Debug)]
 pub struct Command {
-    /// In small letters.
+    /// The command name, in lowercase.
     pub name: &'static str,
-    /// The arity: the number of arguments, with the name and the keys. Negative for a minimum.
+    /// The number of arguments, including the name and the keys. A negative arity is a minimum.
     pub arity: i8,
     /// The command's data access mode.
     pub effect: Effect,
-    /// Which keys the command has, and what carries it out.
+    /// The command's key layout and handler.
     pub run: ExecutionMode,
-    /// Whether the command chooses at random. See [`KeyCommand::with_seed`].
+    /// Whether the command is randomized. See [`KeyCommand::with_seed`].
     pub is_random: bool,
 }
 
 /// A command's data access mode.
 #[derive(Clone, Copy, Debug)]
 pub enum Effect {
-    /// It uses no data.
+    /// Accesses no data.
     None,
-    /// It reads only a string, the type, the expiry time, or the fields and elements that its
-    /// arguments name.
+    /// Reads only a string, the type, the expiry time, or the fields and elements named in the
+    /// arguments.
     ReadsNamed,
-    /// It reads all of a value, or many keys.
+    /// Reads an entire value, or many keys.
     Reads,
-    /// It removes data, or changes an expiry time. So it also works on a full disk.
+    /// Removes data or changes an expiry time, and is therefore allowed on a full disk.
     Removes,
-    /// It adds data.
+    /// Adds data.
     Adds,
-    /// It may add to a number.
+    /// May increment a number.
     Counts,
-    /// It replaces the value. The function says whether, with these arguments, the effect and the
-    /// reply are the same whatever the key has.
+    /// Replaces the value. The function returns whether the write is blind with the given
+    /// arguments, meaning that its effect and reply do not depend on the current value.
     Replaces(fn(&[Bytes]) -> bool),
 }
 
-/// Carries out a command on the value of its key. The arguments do not contain the key.
+/// The handler of a single-key command. The arguments exclude the key.
 pub(crate) type OnValue = fn(&mut ValueBuffer, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
 
-/// The reply of a command that needs its keys together, and its writes. Each write has the position
-/// of its key among the keys.
+/// The reply of a multi-key command, and its writes, each with the index of its key.
 pub type Outcome = (Reply, Vec<(usize, KeyCommand)>);
 
-/// Carries out a command on the values of its keys. The arguments contain the keys.
+/// The handler of a multi-key command. The arguments include the keys.
 type OnValues = fn(&[&ValueBuffer], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
 
-/// Which keys a command has, and what carries it out.
+/// The key layout and handler of a command.
 #[derive(Clone, Copy, Debug)]
 pub enum ExecutionMode {
-    /// The first argument is the key. The function runs on its value.
+    /// The first argument is the key. The handler runs on its value.
     OneKey(OnValue),
-    /// All arguments are keys, or pairs of a key and a value. The function runs on each value.
+    /// All arguments are keys, or key-value pairs. The handler runs on each key separately.
     EachKey(OnValue, ReplyAggregation),
-    /// The function needs the values of all keys together. The frontend reads them.
+    /// The handler needs the values of all keys at once, which the frontend reads.
     MultiKey(OnValues, KeyScope),
-    /// The function needs nothing but the arguments.
+    /// The handler needs only the arguments.
     Keyless(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
-    /// The frontend carries it out, because it needs the connection, the clock, or many keys.
+    /// The frontend executes the command, because it needs the connection, the clock, or many keys.
     Frontend(FrontendCommand),
 }
 
-/// Which keys a command can use together.
+/// The hash tag restriction on a multi-key command's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyScope {
-    /// All arguments are keys. They may have several [hash tags](crate::hash_tag_of).
+    /// All arguments are keys, which may have different [hash tags](crate::hash_tag_of).
     AnyHashTags,
-    /// All arguments are keys of one hash tag.
+    /// All arguments are keys with the same hash tag.
     OneHashTag,
-    /// The arguments are pairs of a key and a value, and the keys have one hash tag.
+    /// The arguments are key-value pairs, and all keys have the same hash tag.
     PairsOfOneHashTag,
 }
 
-/// How the replies for several keys become one.
+/// How per-key replies are combined into one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplyAggregation {
-    /// The numbers are added.
+    /// The integer replies are summed.
     Sum,
-    /// The replies become a list, with nothing for keys of other types.
+    /// The replies form an array, with nil for keys of the wrong type.
     List,
     /// The arguments are pairs, and the reply is `OK`.
     Pairs,
 }
 
-/// A command that the frontend carries out. Most variants have the name of their command.
+/// A command that the frontend executes. Most variants are named after their command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the names are those of the commands")]
 pub enum FrontendCommand {
@@ -145,7 +144,7 @@ pub enum FrontendCommand {
     Watch,
 }
 
-/// A row of the table.
+/// Creates a row of the command table.
 pub(crate) const fn row(
     name: &'static str,
     arity: i8,
@@ -161,8 +160,11 @@ pub(crate) const fn row(
     }
 }
 
-/// Calls `find` with a name in small letters. `None` if no command has such a long name.
-pub(crate) fn by_name<T>(name: &[u8], find: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
+/// Calls `find` with the lowercased name. Returns `None` if the name is too long for any command.
+pub(crate) fn with_lowercase_name<T>(
+    name: &[u8],
+    find: impl FnOnce(&[u8]) -> Option<T>,
+) -> Option<T> {
     let mut buffer = [0; NAME_BYTES_MAX];
     let lower = buffer.get_mut(..name.len())?;
     lower.copy_from_slice(name);
@@ -171,7 +173,7 @@ pub(crate) fn by_name<T>(name: &[u8], find: impl FnOnce(&[u8]) -> Option<T>) -> 
 }
 
 impl Command {
-    /// The same row, for a command that chooses at random.
+    /// Marks the command as randomized.
     pub(crate) const fn random(self) -> Command {
         Command {
             is_random: true,
@@ -184,25 +186,26 @@ impl Command {
         ROWS.iter().copied().flatten()
     }
 
-    /// The command with this name, in small or capital letters.
+    /// Looks up a command by name, ignoring case.
     #[must_use]
     pub fn named(name: &[u8]) -> Option<&'static Command> {
-        by_name(name, |name| BY_NAME.get(name).copied())
+        with_lowercase_name(name, |name| BY_NAME.get(name).copied())
     }
 
-    /// The name under which a command is counted: its own if Quorate or Redis has it, and otherwise
-    /// `unknown`. So clients cannot invent names.
+    /// Returns the metrics label of a command: its name if Quorate or Redis knows it, and otherwise
+    /// `unknown`. This prevents clients from creating arbitrary labels.
     #[must_use]
     pub fn label(name: &[u8]) -> &'static str {
-        let known = Command::named(name).map(|command| command.name);
-        let rejected = || rejected::find(name).map(|(name, _)| name);
-        known.or_else(rejected).unwrap_or("unknown")
+        Command::named(name)
+            .map(|command| command.name)
+            .or_else(|| rejected::find(name).map(|(name, _)| name))
+            .unwrap_or("unknown")
     }
 
-    /// The command that a client or a script has sent. Its name is `argv[0]`.
+    /// Looks up the command named by `argv[0]`, and checks its arity.
     ///
     /// # Errors
-    /// If Quorate has no such command, or if it has too few or too many arguments.
+    /// If the command is unsupported, or has the wrong number of arguments.
     pub fn of(argv: &[Bytes]) -> Result<&'static Command, Error> {
         let (name, arguments) = argv.split_first().ok_or(Error::SYNTAX)?;
         let command = Command::named(name).ok_or_else(|| rejected::error(name, arguments))?;
@@ -210,7 +213,7 @@ impl Command {
         if command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
             Ok(command)
         } else {
-            Err(Error::wrong_number(command.name))
+            Err(Error::wrong_arity(command.name))
         }
     }
 
@@ -244,7 +247,7 @@ impl Command {
         }
     }
 
-    /// The keys among the arguments of the command. Scripts name theirs in another way.
+    /// Returns the keys among the command's arguments. Scripts declare their keys differently.
     #[must_use]
     pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> Vec<&'a Bytes> {
         let [_, last, step] = self.key_positions();
@@ -253,25 +256,26 @@ impl Command {
             .collect()
     }
 
-    /// Runs a command that needs the values of its [keys](Command::keys) together. After an error,
-    /// it has no writes.
+    /// Runs a multi-key command on the values of its [keys](Command::keys). A failed command
+    /// returns no writes.
     ///
     /// # Panics
-    /// If it is another command, or if there is not one draft for each key.
+    /// If this is not a multi-key command, or if there is not one buffer per key.
     pub fn run_together(
         &self,
-        drafts: &[&ValueBuffer],
+        buffers: &[&ValueBuffer],
         arguments: &[Bytes],
         budget: &mut Budget,
     ) -> Outcome {
         let ExecutionMode::MultiKey(function, _) = self.run else {
             panic!("{} is not a multi-key command", self.name);
         };
-        function(drafts, arguments, budget).unwrap_or_else(|why| (Reply::Error(why), Vec::new()))
+        function(buffers, arguments, budget)
+            .unwrap_or_else(|error| (Reply::Error(error), Vec::new()))
     }
 
-    /// Splits the command by key. Empty if it does not run on values.
-    pub fn on_keys<'a>(
+    /// Splits the command into one command per key. Empty unless its handler runs on single values.
+    pub fn split_by_key<'a>(
         &'static self,
         arguments: &'a [Bytes],
     ) -> impl ExactSizeIterator<Item = (&'a Bytes, KeyCommand)> {
@@ -284,21 +288,23 @@ impl Command {
             | ExecutionMode::Frontend(_) => (&[][..], 1),
         };
         let parts = arguments.chunks(arguments_per_key);
-        parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))
+        parts.map(move |part| (&part[0], KeyCommand::from_row(self, part[1..].to_vec())))
     }
 
-    /// Combines the replies for the keys of [`Command::on_keys`].
+    /// Combines the replies for the keys of [`Command::split_by_key`].
     #[must_use]
     pub fn join(&self, mut replies: Vec<Reply>) -> Reply {
         let ExecutionMode::EachKey(_, join) = self.run else {
             return replies.pop().unwrap_or(Reply::Nil);
         };
         if join == ReplyAggregation::List {
-            let of_other_types = replies.iter_mut();
-            let of_other_types = of_other_types.filter(|r| r.error() == Some(&Error::WrongType));
-            of_other_types.for_each(|reply| *reply = Reply::Nil);
+            for reply in &mut replies {
+                if reply.error() == Some(&Error::WrongType) {
+                    *reply = Reply::Nil;
+                }
+            }
         }
-        if let Some(error) = self.error_among(&replies) {
+        if let Some(error) = self.combined_error(&replies) {
             return Reply::Error(error);
         }
         match join {
@@ -310,17 +316,18 @@ impl Command {
         }
     }
 
-    /// The error of a command on several keys, if it has failed for some of them.
-    fn error_among(&self, replies: &[Reply]) -> Option<Error> {
+    /// Returns the overall error of a command that failed for at least one of its keys.
+    fn combined_error(&self, replies: &[Reply]) -> Option<Error> {
         let errors = || replies.iter().filter_map(Reply::error);
         let unconfirmed = errors().find(|error| matches!(error, Error::Unconfirmed(_)));
         let error = unconfirmed.or(errors().next())?;
-        let (failed, all) = (errors().count(), replies.len());
-        if failed == all || !self.writes() {
+        let failed = errors().count();
+        let total = replies.len();
+        if failed == total || !self.writes() {
             return Some(error.clone());
         }
-        let done = all - failed;
-        let why = format!("partial write: {done} of {all} keys were written: {error}");
-        Some(Error::Unconfirmed(why.into()))
+        let done = total - failed;
+        let message = format!("partial write: {done} of {total} keys were written: {error}");
+        Some(Error::Unconfirmed(message.into()))
     }
 }

@@ -6,23 +6,23 @@ use bytes::Bytes;
 
 use crate::Score;
 
-/// The value of a key. Everything in it is bytes, except scores.
+/// A Redis value. Everything except scores is a binary-safe string.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RedisValue {
     /// A string. Numbers are strings, too.
     String(Bytes),
-    /// A hash: fields, each with a string. It has at least one.
+    /// A non-empty map from field names to strings.
     Hash(BTreeMap<Bytes, Bytes>),
-    /// A set of elements. It has at least one.
+    /// A non-empty set.
     Set(BTreeSet<Bytes>),
-    /// A sorted set: members, each with a score. It has at least one.
+    /// A non-empty sorted set, as a map from members to scores.
     SortedSet(BTreeMap<Bytes, Score>),
-    /// A list of elements, from left to right. It has at least one.
+    /// A non-empty list, from left to right.
     List(VecDeque<Bytes>),
 }
 
 impl RedisValue {
-    /// Commands let a list grow to this size, in bytes. Each push and pop reads all of it.
+    /// The size limit of a list, in bytes. Each push and pop reads the entire list.
     pub const LIST_BYTES_MAX: usize = 1 << 20;
 
     /// The name of the type, as `TYPE` returns it.
@@ -37,7 +37,7 @@ impl RedisValue {
         }
     }
 
-    /// The number of its fields, members or elements, or 1 for a string.
+    /// Returns the number of fields, members or elements, or 1 for a string.
     #[must_use]
     pub fn items(&self) -> usize {
         match self {
@@ -78,7 +78,7 @@ impl RedisValue {
         }
     }
 
-    /// Its size in bytes.
+    /// Returns the size of the value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {

@@ -120,7 +120,8 @@ fn only_a_set_without_conditions_is_blind() {
 
 #[test]
 fn the_sum_of_increments_may_exceed_64_bits() {
-    let (min, max) = (Bytes::from(i64::MIN.to_string()), i64::MAX);
+    let min = Bytes::from(i64::MIN.to_string());
+    let max = i64::MAX;
     let mut string = ValueBuffer::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
     let hash = RedisValue::Hash([("f".into(), min)].into());
     let mut hash = ValueBuffer::new(Some(hash), None, NOW_MS);
@@ -147,7 +148,8 @@ fn an_expiry_may_be_very_far_away() {
 #[test]
 fn an_expiry_that_has_passed_since_a_script_ran_ends_all_of_its_writes() {
     let lines = [format!("SET 5 PXAT {}", NOW_MS - 1), "INCR".to_owned()];
-    let (commands, mut draft) = (lines.map(|line| KeyCommand::parse(&line).unwrap()), empty());
+    let commands = lines.map(|line| KeyCommand::parse(&line).unwrap());
+    let mut draft = empty();
     assert_eq!(draft.repeat(&commands, &mut budget()), Ok(()));
     assert_eq!(draft.value(), None);
 }
@@ -232,7 +234,7 @@ fn a_field_cannot_be_read_a_thousand_times_in_one_request() {
     let reply = run(&mut draft, &format!("HMGET{}", " f".repeat(1_000)));
     assert_eq!(reply, Reply::Error(Error::OverBudget));
     let gets = vec![KeyCommand::parse("HGET f").unwrap(); 1_000];
-    assert_eq!(draft.run_some(&gets, &mut budget()).len(), 6);
+    assert_eq!(draft.run_within_budget(&gets, &mut budget()).len(), 6);
 }
 
 /// Otherwise a request could repeat the command 20,000 times on 10,000 items.
@@ -302,8 +304,10 @@ fn any_command() -> impl Strategy<Value = Vec<Bytes>> {
     let arguments = (vec(select(arguments), 0..5), select(&[1, 1, 1, 300]));
     (select(names), arguments).prop_map(|(name, (arguments, times))| {
         let repeated = arguments.iter().cycle().take(arguments.len() * times);
-        let head = [name, Bytes::from("key")].into_iter();
-        head.chain(repeated.cloned()).collect()
+        [name, Bytes::from("key")]
+            .into_iter()
+            .chain(repeated.cloned())
+            .collect()
     })
 }
 
@@ -313,8 +317,9 @@ proptest! {
         let mut draft = empty();
         for argv in &lines {
             let Ok(row) = Command::of(argv) else { continue };
-            let (_, command) = row.on_keys(&argv[1..]).next().unwrap();
-            let (before, mut left) = (draft.clone(), budget());
+            let (_, command) = row.split_by_key(&argv[1..]).next().unwrap();
+            let before = draft.clone();
+            let mut left = budget();
             let reply = draft.run(&command, &mut left);
             let state = |d: &ValueBuffer|
                 (d.value().cloned(), d.expires_ms(), d.changes().clone());
@@ -329,7 +334,7 @@ proptest! {
             if command.is_blind() {
                 prop_assert!(empty().run(&command, &mut budget()) == reply, "{}", row.name);
             }
-            if let Some(names) = command.named_parts() {
+            if let Some(names) = command.referenced_names() {
                 let names: BTreeSet<&Bytes> = names.iter().collect();
                 let mut part = before.value().cloned();
                 match &mut part {
@@ -355,7 +360,7 @@ fn a_partial_sort_orders_ties_like_a_full_sort() {
     };
     proptest!(config, |(scores in vec(-3..4i8, 1..60), start in 0..8usize, count in 1..20usize)| {
         let names = (0..).map(|i| format!("m{i}"));
-        let mut sorted = Vec::from_iter(scores.into_iter().zip(names));
+        let mut sorted: Vec<_> = scores.into_iter().zip(names).collect();
         let mut full = empty();
         for (score, name) in &sorted {
             run(&mut full, &format!("ZADD {score} {name}"));

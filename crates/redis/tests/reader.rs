@@ -36,7 +36,8 @@ proptest! {
 
     #[test]
     fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let (mut reader, mut received) = (CommandReader::default(), &bytes[..]);
+        let mut reader = CommandReader::default();
+        let mut received = &bytes[..];
         while let Ok(Some(_)) = reader.read(&mut received, &Limits::default()) {}
     }
 }
@@ -76,7 +77,8 @@ fn an_announced_argument_takes_no_memory_before_it_arrives() {
 /// The caller can count empty lines, and stop between them.
 #[test]
 fn an_empty_line_is_a_command_without_arguments() {
-    let (mut reader, mut received) = (CommandReader::default(), &b"\n*0\r\n \r\n"[..]);
+    let mut reader = CommandReader::default();
+    let mut received = &b"\n*0\r\n \r\n"[..];
     for left in [7, 3, 0] {
         let read = reader.read(&mut received, &Limits::default());
         assert_eq!((read, received.len()), (Ok(Some(Vec::new())), left));

@@ -1,8 +1,8 @@
-//! The hosts of `host:port` addresses.
+//! Helpers for `host:port` addresses.
 
 use std::net::IpAddr;
 
-/// The host of an address `host:port`.
+/// Returns the host part of a `host:port` address, without IPv6 brackets.
 #[must_use]
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

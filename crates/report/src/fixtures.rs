@@ -12,32 +12,34 @@ use crate::warning::{Warning, WarningCode};
 
 /// Nodes in these regions, with ids from 1.
 pub(crate) fn nodes(regions: &[&str]) -> Vec<NodeSpec> {
-    let node = |(id, region): (u64, &&str)| NodeSpec {
-        id: NodeId(id),
-        name: format!("node-{id}"),
-        region: (*region).to_owned(),
-        zone: format!("zone-{id}"),
-        weight: 1,
-        quic: format!("node-{id}:1"),
-        http: format!("node-{id}:2"),
-        machine: None,
-    };
-    (1..).zip(regions).map(node).collect()
+    (1..)
+        .zip(regions)
+        .map(|(id, region)| NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: (*region).to_owned(),
+            zone: format!("zone-{id}"),
+            weight: 1,
+            quic: format!("node-{id}:1"),
+            http: format!("node-{id}:2"),
+            machine: None,
+        })
+        .collect()
 }
 
 /// The first layout of [`nodes`].
-pub(crate) fn first(regions: &[&str]) -> Layout {
+pub(crate) fn first_layout(regions: &[&str]) -> Layout {
     Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(regions))).unwrap()
 }
 
-pub(crate) fn default_set() -> Keyspace {
+pub(crate) fn default_keyspace() -> Keyspace {
     Keyspace::new(3, None).unwrap()
 }
 
-/// Gives the set `default` `n` copies in one region.
+/// Returns a change that gives the `default` keyspace `n` replicas in one region.
 pub(crate) fn alteration(n: u8, region: &str) -> ReplicationChange {
     ReplicationChange {
-        keyspace: default_set(),
+        keyspace: default_keyspace(),
         to: Replication {
             n,
             regions: Some(vec![region.to_owned()]),
@@ -47,15 +49,15 @@ pub(crate) fn alteration(n: u8, region: &str) -> ReplicationChange {
 }
 
 /// The state of a node that has used these layouts, with only the last one live.
-pub(crate) fn known(history: &[&Layout]) -> NodeLayoutStatus {
-    let past = |layout: &&Layout| LayoutHistoryEntry {
+pub(crate) fn layout_status(history: &[&Layout]) -> NodeLayoutStatus {
+    let entries = history.iter().map(|layout| LayoutHistoryEntry {
         version: layout.version(),
         since_s: 0,
         nodes: layout.nodes().to_vec(),
         dead: [].into(),
         feature_level: layout.feature_level(),
         altered_keyspaces: layout.altered_keyspaces().clone(),
-    };
+    });
     NodeLayoutStatus {
         node: "node-1".to_owned(),
         live: LiveLayouts {
@@ -63,30 +65,31 @@ pub(crate) fn known(history: &[&Layout]) -> NodeLayoutStatus {
             changes: Vec::new(),
             throttle: BootstrapThrottle::default(),
         },
-        history: history.iter().map(past).collect(),
+        history: entries.collect(),
         keyspaces: vec![NamedKeyspace {
             name: "default".to_owned(),
-            keyspace: default_set(),
+            keyspace: default_keyspace(),
         }],
     }
 }
 
-/// The status when all nodes of a layout respond and have stored it.
+/// Returns the status of a cluster whose nodes all respond and have stored `layout`.
 pub(crate) fn status(layout: &Layout) -> ClusterStatus {
-    let report = |spec: &NodeSpec| NodeStatus {
+    let reports = layout.nodes().iter().map(|spec| NodeStatus {
         id: spec.id.0,
         name: spec.name.clone(),
         layout_version: layout.version(),
         ..NodeStatus::default()
-    };
+    });
     ClusterStatus {
         node: "node-1".to_owned(),
-        nodes: layout.nodes().iter().map(report).collect(),
+        nodes: reports.collect(),
         ..ClusterStatus::default()
     }
 }
 
-/// Asserts that there is exactly one warning, with this code, these nodes and these facts.
+/// Asserts that there is exactly one warning, that it has this code and these nodes, and that its
+/// message contains all `facts`.
 #[track_caller]
 pub(crate) fn assert_warning(
     warnings: &[Warning],

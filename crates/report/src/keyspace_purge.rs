@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{ClusterStatus, KeyspacePurgeStage, LayoutHistoryEntry, NodeLayoutStatus};
-use quorate_ring::{Keyspace, KeyspaceId, Layout, NodeId, NodeSpec};
+use quorate_ring::{Keyspace, KeyspaceId, Layout, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::machines::MachineMap;
@@ -26,7 +26,7 @@ pub struct KeyspacePurge {
     pub nodes: BTreeMap<String, KeyspacePurgeState>,
 }
 
-/// The [`KeyspacePurgeStage`] of a node, as far as it is known.
+/// A node's [`KeyspacePurgeStage`], or `Unreachable` if it reported none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyspacePurgeState {
@@ -43,9 +43,14 @@ pub enum KeyspacePurgeState {
 }
 
 impl KeyspacePurgeState {
-    /// The state of a node in the latest layout. `None` if it has purged the keyspace.
-    fn of(node: NodeId, set: KeyspaceId, layout: &Layout, all: &ClusterStatus) -> Option<Self> {
-        let Some(report) = all.nodes.iter().find(|report| report.id == node.0) else {
+    /// Returns the state of a node in the latest layout, or `None` if it has purged the keyspace.
+    fn of(
+        node: NodeId,
+        keyspace: KeyspaceId,
+        layout: &Layout,
+        cluster: &ClusterStatus,
+    ) -> Option<Self> {
+        let Some(report) = cluster.nodes.iter().find(|report| report.id == node.0) else {
             return Some(KeyspacePurgeState::Unreachable);
         };
         // With another layout, the node may not know that its region left the keyspace.
@@ -55,7 +60,7 @@ impl KeyspacePurgeState {
         let stage = report
             .keyspaces
             .iter()
-            .find(|one| one.keyspace == set)?
+            .find(|status| status.keyspace == keyspace)?
             .keyspace_purge?;
         Some(match stage {
             KeyspacePurgeStage::Serving => KeyspacePurgeState::Serving,
@@ -65,7 +70,7 @@ impl KeyspacePurgeState {
         })
     }
 
-    fn words(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             KeyspacePurgeState::Unreachable => "Unreachable",
             KeyspacePurgeState::Serving => "Outdated layout",
@@ -77,12 +82,14 @@ impl KeyspacePurgeState {
 }
 
 impl KeyspacePurge {
-    /// Each region with nodes that has left a keyspace. Empty during a layout change.
+    /// Returns an entry for each region that still has nodes after leaving a keyspace. Empty during
+    /// a layout change.
     pub(crate) fn all(known: &NodeLayoutStatus, status: &ClusterStatus) -> Vec<KeyspacePurge> {
         if !known.live.changes.is_empty() {
             return Vec::new();
         }
-        let (layout, mut keyspace_purges) = (&known.live.current, Vec::new());
+        let layout = &known.live.current;
+        let mut keyspace_purges = Vec::new();
         for named in &known.keyspaces {
             let id = named.keyspace.id();
             let Some(present) = layout.altered_keyspaces().get(&id) else {
@@ -92,12 +99,15 @@ impl KeyspacePurge {
                 if !may_have_had_replicas(&named.keyspace, region, &known.history) {
                     continue;
                 }
-                let state = |node: &NodeSpec| {
-                    let state = KeyspacePurgeState::of(node.id, id, layout, status)?;
-                    Some((node.name.clone(), state))
-                };
-                let nodes = layout.nodes().iter().filter(|node| node.region == region);
-                let nodes: BTreeMap<String, KeyspacePurgeState> = nodes.filter_map(state).collect();
+                let nodes: BTreeMap<String, KeyspacePurgeState> = layout
+                    .nodes()
+                    .iter()
+                    .filter(|node| node.region == region)
+                    .filter_map(|node| {
+                        let state = KeyspacePurgeState::of(node.id, id, layout, status)?;
+                        Some((node.name.clone(), state))
+                    })
+                    .collect();
                 keyspace_purges.push(KeyspacePurge {
                     keyspace: named.name.clone(),
                     region: region.to_owned(),
@@ -110,17 +120,19 @@ impl KeyspacePurge {
     }
 
     /// Whether a reachable node is still purging.
-    pub(crate) fn is_under_way(&self) -> bool {
-        let mut states = self.nodes.values();
-        states.any(|state| *state != KeyspacePurgeState::Unreachable)
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.nodes
+            .values()
+            .any(|state| *state != KeyspacePurgeState::Unreachable)
     }
 
-    /// The state in one line.
+    /// Returns a one-line description.
     pub(crate) fn describe(&self, machines: &MachineMap) -> String {
-        let (set, region) = (&self.keyspace, &self.region);
+        let keyspace = &self.keyspace;
+        let region = &self.region;
         if self.free {
             return format!(
-                "Region {region} has purged keyspace {set}: no records remain in its \
+                "Region {region} has purged keyspace {keyspace}: no records remain in its \
                  database files or hints."
             );
         }
@@ -128,10 +140,10 @@ impl KeyspacePurge {
         for (name, state) in &self.nodes {
             by_state.entry(*state).or_default().push(name);
         }
-        let mut sentences = vec![format!("Region {region} is purging keyspace {set}.")];
+        let mut sentences = vec![format!("Region {region} is purging keyspace {keyspace}.")];
         for (state, nodes) in by_state {
             let names = machines.names(&nodes).join(", ");
-            sentences.push(format!("{}: {names}.", state.words()));
+            sentences.push(format!("{}: {names}.", state.label()));
         }
         sentences.join(" ")
     }
@@ -139,27 +151,37 @@ impl KeyspacePurge {
 
 /// Whether a region replicated a keyspace in a past layout, possibly one that the queried node no
 /// longer retains.
-fn may_have_had_replicas(set: &Keyspace, region: &str, history: &[LayoutHistoryEntry]) -> bool {
-    let id = set.id();
-    let had_copies = |past: &LayoutHistoryEntry| {
+fn may_have_had_replicas(
+    keyspace: &Keyspace,
+    region: &str,
+    history: &[LayoutHistoryEntry],
+) -> bool {
+    let id = keyspace.id();
+    let had_replicas = |past: &LayoutHistoryEntry| {
         let row = past.altered_keyspaces.get(&id);
-        let regions = row.map_or(&set.regions, |row| &row.regions).as_ref();
+        let regions = row.map_or(&keyspace.regions, |row| &row.regions).as_ref();
         regions.is_none_or(|names| names.iter().any(|name| name == region))
             && past.nodes.iter().any(|node| node.region == region)
     };
     let is_complete = history.last().map(|last| last.version) == Some(history.len() as u64);
-    !is_complete || history.iter().any(had_copies)
+    !is_complete || history.iter().any(had_replicas)
 }
 
 /// A note for `quorate status` about each region whose nodes purge a keyspace.
 pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
-    let purging = status.nodes.iter().filter(|report| {
-        let mut stages = report.keyspaces.iter().filter_map(|one| one.keyspace_purge);
-        stages.any(|stage| stage != KeyspacePurgeStage::Serving)
-    });
-    let purging = purging.filter_map(|report| layout.node(NodeId(report.id)));
+    let purging = status
+        .nodes
+        .iter()
+        .filter(|report| {
+            let mut stages = report
+                .keyspaces
+                .iter()
+                .filter_map(|keyspace| keyspace.keyspace_purge);
+            stages.any(|stage| stage != KeyspacePurgeStage::Serving)
+        })
+        .filter_map(|report| layout.node(NodeId(report.id)));
     let regions: BTreeSet<&String> = purging.map(|node| &node.region).collect();
-    let note = |region: &String| {
+    regions.into_iter().map(|region| {
         Warning::new(
             WarningCode::RegionCleanup,
             format!(
@@ -167,8 +189,7 @@ pub(crate) fn notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
                  cluster progress` for details."
             ),
         )
-    };
-    regions.into_iter().map(note).collect()
+    }).collect()
 }
 
 #[cfg(test)]
@@ -176,7 +197,9 @@ mod tests {
     use quorate_protocol::{KeyspaceStatus, LayoutChange, ProposedLayout};
 
     use super::*;
-    use crate::fixtures::{alteration, default_set, first, known, nodes, status};
+    use crate::fixtures::{
+        alteration, default_keyspace, first_layout, layout_status, nodes, status,
+    };
     use crate::{LayoutProgress, LayoutStage};
 
     const REGIONS: [&str; 4] = ["eu", "us", "us", "us"];
@@ -188,12 +211,12 @@ mod tests {
 
     #[test]
     fn a_region_is_free_only_when_each_of_its_nodes_has_confirmed_it() {
-        let before = first(&REGIONS);
+        let before = first_layout(&REGIONS);
         let after = only_in_eu(&before);
-        let known = known(&[&before, &after]);
+        let known = layout_status(&[&before, &after]);
         let mut report = status(&after);
         report.nodes[1].keyspaces = vec![KeyspaceStatus {
-            keyspace: default_set().id(),
+            keyspace: default_keyspace().id(),
             bytes: 0,
             keyspace_purge: Some(KeyspacePurgeStage::Compaction),
             recovering: Vec::new(),
@@ -219,9 +242,9 @@ mod tests {
 
     #[test]
     fn no_region_is_free_while_the_old_layout_is_live() {
-        let before = first(&REGIONS);
+        let before = first_layout(&REGIONS);
         let after = only_in_eu(&before);
-        let mut known = known(&[&before]);
+        let mut known = layout_status(&[&before]);
         known.live.changes.push(LayoutChange::new(ProposedLayout {
             layout: after.clone(),
             dead: BTreeSet::new(),
@@ -230,11 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_never_had_copies_is_left_out_if_the_history_shows_that() {
-        let before = first(&["eu"]);
+    fn a_region_that_never_had_replicas_is_omitted_if_the_history_is_complete() {
+        let before = first_layout(&["eu"]);
         let after = only_in_eu(&before);
-        let count =
-            |history: &[&Layout]| KeyspacePurge::all(&known(history), &status(&after)).len();
+        let count = |history: &[&Layout]| {
+            KeyspacePurge::all(&layout_status(history), &status(&after)).len()
+        };
         assert_eq!((count(&[&before, &after]), count(&[&after])), (0, 1));
     }
 }

@@ -1,7 +1,7 @@
 //! Reports for operators, like those of `nodetool` and `riak-admin`. The command line prints them,
 //! and the HTTP gateway returns them as JSON.
 //!
-//! Each report is a function of what the nodes send: their status and their layouts.
+//! Each report is a pure function of the status and layouts that the nodes return.
 //!
 //! - [`Overview`]: node and region status, health [`Warning`]s and current [`Availability`].
 //! - [`LayoutPlan`]: how much data the [staged changes](StagedChange) would move.

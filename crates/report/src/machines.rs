@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_ring::NodeSpec;
 
-/// The machine of each node, by their names.
+/// Maps node names to machine names.
 #[derive(Clone, Debug, Default)]
 pub struct MachineMap {
     by_node: BTreeMap<String, String>,
@@ -13,7 +13,7 @@ pub struct MachineMap {
 }
 
 impl MachineMap {
-    /// Takes the names of nodes, each with its machine. The last entry of a node counts.
+    /// Builds the map from `(node, machine)` pairs. If a node occurs twice, the last pair wins.
     pub fn new<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a str)>) -> MachineMap {
         let mut machines = MachineMap::default();
         for (node, machine) in nodes {
@@ -25,7 +25,7 @@ impl MachineMap {
         machines
     }
 
-    /// The machines of these nodes.
+    /// Builds the map from node specs.
     pub fn of<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> MachineMap {
         MachineMap::new(nodes.into_iter().map(|n| (&*n.name, n.machine_name())))
     }
@@ -36,18 +36,20 @@ impl MachineMap {
         self.sizes.len() < self.by_node.len()
     }
 
-    /// The machine of a node. An unknown node is a machine of its own.
+    /// Returns a node's machine. An unknown node counts as its own machine.
     #[must_use]
     pub fn machine<'a>(&'a self, node: &'a str) -> &'a str {
         self.by_node.get(node).map_or(node, String::as_str)
     }
 
-    /// Replaces all nodes of a machine by one name, such as `db1 (16 nodes)`.
+    /// Returns display names for `nodes`. If all nodes of a machine are present, they are collapsed
+    /// into one entry, such as `db1 (16 nodes)`.
     #[must_use]
     pub fn names(&self, nodes: &[&str]) -> Vec<String> {
         let mut names = Vec::new();
         for group in group_in_order(nodes.iter().copied(), |node| self.machine(node)) {
-            let (machine, count) = (self.machine(group[0]), group.len());
+            let machine = self.machine(group[0]);
+            let count = group.len();
             if count > 1 && self.sizes.get(machine) == Some(&count) {
                 names.push(format!("{machine} ({count} nodes)"));
             } else {
@@ -66,8 +68,8 @@ pub fn group_in_order<T, K: Ord>(
     let mut positions = BTreeMap::new();
     let mut groups: Vec<Vec<T>> = Vec::new();
     for item in items {
-        let at = *positions.entry(key(&item)).or_insert(groups.len());
-        match groups.get_mut(at) {
+        let index = *positions.entry(key(&item)).or_insert(groups.len());
+        match groups.get_mut(index) {
             Some(group) => group.push(item),
             None => groups.push(vec![item]),
         }

@@ -1,14 +1,14 @@
-//! The copies of one keyspace that a layout change moves, and their size.
+//! Computes which replicas of a keyspace a layout change moves, and their size.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::{ClusterStatus, LiveLayouts};
 use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
-/// The copies of a keyspace: each node with each partition for which it is a primary.
+/// The replicas of a keyspace, as pairs of a primary and its partition.
 pub(crate) type ReplicaAssignments = BTreeSet<(NodeId, Partition)>;
 
-/// Compares the copies of a keyspace in the latest layout with those in the next one.
+/// The difference between a keyspace's replicas in the latest layout and in the next one.
 #[derive(Clone, Debug)]
 pub struct KeyspaceDiff {
     pub(crate) before: ReplicaAssignments,
@@ -21,23 +21,31 @@ pub struct KeyspaceDiff {
 }
 
 impl KeyspaceDiff {
-    /// Computes the moves. The status gives the average size of a copy.
+    /// Computes the difference. The average replica size is estimated from `status`.
     #[must_use]
     pub fn new(
-        set: &Keyspace,
+        keyspace: &Keyspace,
         live: &LiveLayouts,
         next: &Layout,
         status: &ClusterStatus,
     ) -> KeyspaceDiff {
-        let (before, after) = (copies(live.newest(), set), copies(next, set));
-        // During a change, only the nodes of the oldest live layout are sure to have their data.
-        let (id, stored) = (set.id(), copies(&live.current, set));
-        let (mut sample_bytes, mut sample_copies) = (0, 0);
+        let before = replica_assignments(live.newest(), keyspace);
+        let after = replica_assignments(next, keyspace);
+        // During a change, only the nodes of the oldest live layout are guaranteed to have their
+        // data.
+        let id = keyspace.id();
+        let stored = replica_assignments(&live.current, keyspace);
+        let mut sample_bytes = 0;
+        let mut sample_copies = 0;
         for report in &status.nodes {
             let held = partitions_of(&stored, NodeId(report.id)).count();
             if held > 0 {
-                let of_set = report.keyspaces.iter().filter(|one| one.keyspace == id);
-                sample_bytes += of_set.map(|one| one.bytes).sum::<u64>();
+                sample_bytes += report
+                    .keyspaces
+                    .iter()
+                    .filter(|usage| usage.keyspace == id)
+                    .map(|usage| usage.bytes)
+                    .sum::<u64>();
                 sample_copies += held;
             }
         }
@@ -51,44 +59,44 @@ impl KeyspaceDiff {
         }
     }
 
-    /// The approximate size of all that nodes have to copy, in bytes.
+    /// Returns the estimated number of bytes that all nodes must copy.
     #[must_use]
     pub fn bytes_copied(&self) -> u64 {
         self.bytes_of(self.gained.len())
     }
 
-    /// The approximate size of all that nodes no longer hold, in bytes.
+    /// Returns the estimated number of bytes that all nodes release.
     #[must_use]
     pub fn bytes_freed(&self) -> u64 {
         self.bytes_of(self.lost.len())
     }
 
-    /// The approximate size of what one node has to copy, in bytes.
+    /// Returns the estimated number of bytes that one node must copy.
     #[must_use]
     pub fn bytes_gained_by(&self, node: NodeId) -> u64 {
         self.bytes_of(partitions_of(&self.gained, node).count())
     }
 
-    fn bytes_of(&self, copies: usize) -> u64 {
-        let bytes = u128::from(self.sample_bytes) * copies as u128;
+    fn bytes_of(&self, replicas: usize) -> u64 {
+        let bytes = u128::from(self.sample_bytes) * replicas as u128;
         u64::try_from(bytes / self.sample_copies.max(1) as u128).unwrap_or(u64::MAX)
     }
 }
 
-fn copies(layout: &Layout, set: &Keyspace) -> ReplicaAssignments {
-    let mut copies = ReplicaAssignments::new();
+fn replica_assignments(layout: &Layout, keyspace: &Keyspace) -> ReplicaAssignments {
+    let mut replicas = ReplicaAssignments::new();
     for partition in (0..layout.partitions()).map(Partition) {
-        let primaries = layout.primaries(partition, set).into_iter();
-        copies.extend(primaries.map(|node| (node, partition)));
+        let primaries = layout.primaries(partition, keyspace).into_iter();
+        replicas.extend(primaries.map(|node| (node, partition)));
     }
-    copies
+    replicas
 }
 
-/// The partitions of one node.
+/// Returns the partitions assigned to `node`.
 pub(crate) fn partitions_of(
-    copies: &ReplicaAssignments,
+    replicas: &ReplicaAssignments,
     node: NodeId,
 ) -> impl Iterator<Item = Partition> {
-    let of_node = copies.range((node, Partition(0))..=(node, Partition(u16::MAX)));
+    let of_node = replicas.range((node, Partition(0))..=(node, Partition(u16::MAX)));
     of_node.map(|(_, partition)| *partition)
 }

@@ -1,4 +1,4 @@
-//! The state of each node, as the overview of a cluster shows it.
+//! The per-node entries of the cluster overview.
 
 use quorate_protocol::{
     BackupStatus, CertificateValidity, LargestPartitionStats, MaintenanceStatus, NodeStatus,
@@ -23,7 +23,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// The state as text.
+    /// Returns the state's display name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {

@@ -47,20 +47,24 @@ impl Overview {
     /// Combines the status of the nodes with the layout. `now_s` is the caller's own clock, in
     /// seconds since the Unix epoch. Pass 0 if the caller has no clock or is one of the nodes.
     ///
-    /// The availability is known at once only in a healthy cluster. Otherwise, it takes the live
-    /// layouts and their history, which are large: see [`Overview::check_availability`].
+    /// The availability is only filled in for a healthy cluster. Otherwise, computing it requires
+    /// the live layouts and their history, which are large: see [`Overview::check_availability`].
     #[must_use]
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
         let load = replicas_by_node(layout);
         let replicas: u32 = load.values().sum();
         let links = regions::links(status);
-        let here = layout.node_by_name(&status.node);
-        let here = here.map_or("", |spec| spec.region.as_str());
+        let local_region = layout
+            .node_by_name(&status.node)
+            .map_or("", |spec| spec.region.as_str());
         // A node behind a saturated link may respond too late, although it is connected.
         let is_late = |node: &NodeSpec| {
-            let mut reporter = status.nodes.iter().filter(|by| by.name == status.node);
-            regions::is_saturated(&links, here, &node.region)
-                && reporter.all(|by| !by.unreachable.contains(&node.name))
+            let mut reporter = status
+                .nodes
+                .iter()
+                .filter(|report| report.name == status.node);
+            regions::is_saturated(&links, local_region, &node.region)
+                && reporter.all(|report| !report.unreachable.contains(&node.name))
         };
         let mut nodes: Vec<NodeOverview> = layout
             .nodes()
@@ -95,20 +99,21 @@ impl Overview {
             })
             .collect();
         nodes.sort_by_key(|node| node.id);
-        let regions = regions::overview(&nodes, &links, here);
+        let regions = regions::overview(&nodes, &links, local_region);
         let region_backlogs = regions::notes(&links);
-        let last_backup = health::backups::last(&nodes);
-        let rejections = health::redis::rejections(&nodes);
-        let offenders = health::overload::offenders(&nodes);
+        let last_backup = health::backups::latest_backup_note(&nodes);
+        let rejections = health::redis::rejection_note(&nodes);
+        let offenders = health::overload::client_limit_notes(&nodes);
         let mut warnings = health::warnings(&nodes, &regions, &links, status, now_s);
         warnings.splice(
             0..0,
-            regions::warnings(&regions, &links, &status.node, here),
+            regions::warnings(&regions, &links, &status.node, local_region),
         );
         let redundancy = health::redundancy::warnings(status, layout);
         let machines = MachineMap::of(layout.nodes());
         warnings.extend(Warning::group_by_machine(&redundancy, &machines));
-        // Removed replicas show only in the history, which comes with the live layouts.
+        // Detecting removed replicas requires the layout history, which is fetched with the live
+        // layouts.
         let availability = if health::redundancy::may_have_reduced_replicas(layout) {
             None
         } else {
@@ -134,9 +139,9 @@ impl Overview {
                 .chain(rejections)
                 .chain(offenders)
                 .chain(health::expired::notes(status))
-                .chain(health::buckets::superseded(status))
-                .chain(health::buckets::large_counters(status))
-                .chain(missing_upgrade(status, layout))
+                .chain(health::buckets::superseded_notes(status))
+                .chain(health::buckets::large_counter_notes(status))
+                .chain(upgrade_note(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),
         }
@@ -146,16 +151,17 @@ impl Overview {
     /// removed replicas. Call this if [`Overview::availability`] is `None`, with the same `status`
     /// as for [`Overview::new`].
     pub fn check_availability(&mut self, status: &ClusterStatus, known: &NodeLayoutStatus) {
-        let cut_off = self
+        let cut_off: BTreeSet<NodeId> = self
             .nodes
             .iter()
-            .filter(|n| n.state == NodeState::Partitioned);
-        let cut_off: BTreeSet<NodeId> = cut_off.map(|node| node.id).collect();
+            .filter(|n| n.state == NodeState::Partitioned)
+            .map(|node| node.id)
+            .collect();
         let availability = Availability::new(status, known, &cut_off);
         let warnings = health::availability::warnings(&availability, status, &known.live);
         self.warnings.splice(0..0, warnings);
         self.warnings
-            .extend(health::redundancy::reduced_replicas(known));
+            .extend(health::redundancy::reduced_replica_warnings(known));
         self.availability = Some(availability);
     }
 
@@ -193,10 +199,11 @@ impl Overview {
     }
 }
 
-/// The number of replicas on each node. It leaves out the ends of lists that have grown, because
-/// only the altered keyspaces use these.
+/// Counts the replicas on each node. Preference list entries beyond the default replication factor
+/// are ignored, because only altered keyspaces use them.
 fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
-    let (mut counts, n) = (BTreeMap::new(), usize::from(layout.replicas()));
+    let mut counts = BTreeMap::new();
+    let n = usize::from(layout.replicas());
     for region in layout.regions() {
         for partition in (0..layout.partitions()).map(Partition) {
             for node in layout.replicas_of(partition, region).take(n) {
@@ -209,9 +216,10 @@ fn replicas_by_node(layout: &Layout) -> BTreeMap<NodeId, u32> {
 
 /// Whether a node is unreachable from the queried node, but reachable from one that monitors it.
 fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
-    let misses = |by: &NodeStatus| by.unreachable.contains(&node.name);
-    let monitors = |by: &NodeStatus| {
-        by.monitored
+    let cannot_reach = |observer: &NodeStatus| observer.unreachable.contains(&node.name);
+    let monitors = |observer: &NodeStatus| {
+        observer
+            .monitored
             .as_ref()
             .is_none_or(|ids| ids.contains(&node.id.0))
     };
@@ -219,26 +227,29 @@ fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
         .nodes
         .iter()
         .partition(|reported| reported.name == status.node);
-    reporter.into_iter().any(misses) && others.into_iter().any(|by| monitors(by) && !misses(by))
+    reporter.into_iter().any(cannot_reach)
+        && others
+            .into_iter()
+            .any(|observer| monitors(observer) && !cannot_reach(observer))
 }
 
-/// A note if a node knows a later layout. The overview lacks the nodes that join with it.
+/// Returns a note if any node knows a newer layout, whose joining nodes the overview omits.
 fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
     let latest = status.nodes.iter().map(|node| node.layout_version).max()?;
-    let shown = layout.version();
-    (latest > shown).then(|| {
+    let displayed = layout.version();
+    (latest > displayed).then(|| {
         Warning::new(
             WarningCode::LayoutChangeInProgress,
             format!(
                 "Layout change to version {latest} in progress; showing the nodes of version \
-                 {shown}. Run `quorate cluster progress` to see joining nodes."
+                 {displayed}. Run `quorate cluster progress` to see joining nodes."
             ),
         )
     })
 }
 
 /// A note during a rolling upgrade: some nodes support a newer feature level than the cluster.
-fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
+fn upgrade_note(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
     let newest = status
         .nodes
         .iter()
@@ -254,9 +265,13 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
             .filter(|node| node.max_feature_level == newest);
         nodes.any(|node| node.id == id.0)
     };
-    let left = layout.nodes().iter().filter(|spec| !is_ready(spec.id));
-    let left: Vec<&str> = left.map(|spec| spec.name.as_str()).collect();
-    Some(if left.is_empty() {
+    let remaining: Vec<&str> = layout
+        .nodes()
+        .iter()
+        .filter(|spec| !is_ready(spec.id))
+        .map(|spec| spec.name.as_str())
+        .collect();
+    Some(if remaining.is_empty() {
         Warning::new(
             WarningCode::UpgradeReady,
             format!(
@@ -271,12 +286,12 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
             format!(
                 "Rolling upgrade in progress: {} of {} nodes support feature level {newest}. \
                  Remaining: {}.",
-                layout.nodes().len() - left.len(),
+                layout.nodes().len() - remaining.len(),
                 layout.nodes().len(),
-                MachineMap::of(layout.nodes()).names(&left).join(", ")
+                MachineMap::of(layout.nodes()).names(&remaining).join(", ")
             ),
         )
-        .with_nodes(&left)
+        .with_nodes(&remaining)
     })
 }
 
@@ -284,7 +299,7 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<Warning> {
 /// by host.
 fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
     let others = status.non_members.iter().filter(|node| !node.is_duplicate);
-    let notes: Vec<Warning> = others.clone().map(note).collect();
+    let notes: Vec<Warning> = others.clone().map(non_member_note).collect();
     let hosts = others.map(|node| (&*node.name, host_of(&node.quic)));
     if MachineMap::of(layout.nodes()).are_shared() {
         Warning::group_by_machine(&notes, &MachineMap::new(hosts))
@@ -313,7 +328,7 @@ fn revoked_peer_notes(status: &ClusterStatus) -> Vec<Warning> {
         .collect()
 }
 
-fn note(non_member: &NonMember) -> Warning {
+fn non_member_note(non_member: &NonMember) -> Warning {
     let NonMember { name, quic, .. } = non_member;
     if non_member.has_left {
         Warning::for_node(

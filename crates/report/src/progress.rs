@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::keyspace_purge::KeyspacePurge;
 use crate::machines::MachineMap;
-use crate::stalls::stall_of;
+use crate::stalls::diagnose_stall;
 use crate::warning::Warning;
 
-/// A description names at most this many nodes.
+/// The maximum number of nodes listed in a description.
 const NAMED_MAX: usize = 3;
-/// A change gets no estimate of the time left before this age. Few partitions complete in the first
-/// seconds, so an earlier estimate can be many times too long.
+/// The minimum age of a change, in seconds, before its remaining time is estimated. Few partitions
+/// complete in the first seconds, so an earlier estimate can be far too high.
 const ESTIMATE_AFTER_S: u64 = 30;
 
 /// The stage of a layout change.
@@ -49,7 +49,7 @@ pub enum LayoutRole {
 }
 
 impl LayoutRole {
-    /// The role as a word.
+    /// Returns the role's display name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -120,14 +120,15 @@ pub struct NodeProgress {
 }
 
 impl LayoutProgress {
-    /// Combines what one node knows about layouts with the status of all nodes.
+    /// Computes the progress from one node's layouts and the status of all nodes.
     #[must_use]
     pub fn new(known: &NodeLayoutStatus, status: &ClusterStatus) -> LayoutProgress {
         let live = &known.live;
-        let (next, newest) = (live.change(), live.newest());
+        let next = live.change();
+        let newest = live.newest();
         let mut ids: Vec<NodeId> = newest.nodes().iter().map(|n| n.id).collect();
-        let olds: BTreeSet<NodeId> = live.all().flat_map(|l| l.nodes()).map(|n| n.id).collect();
-        ids.extend(olds.into_iter().filter(|id| newest.node(*id).is_none()));
+        let all_ids: BTreeSet<NodeId> = live.all().flat_map(|l| l.nodes()).map(|n| n.id).collect();
+        ids.extend(all_ids.into_iter().filter(|id| newest.node(*id).is_none()));
         let nodes: Vec<NodeProgress> = ids
             .into_iter()
             .map(|id| {
@@ -156,22 +157,25 @@ impl LayoutProgress {
                     hints: report.map(|report| report.hints.iter().map(|h| h.count).sum()),
                     bootstrapped: next.is_none_or(|c| c.bootstrapped.contains(&id)),
                     final_sync_done: next.is_none_or(|c| c.final_sync_done.contains(&id)),
-                    stall: stall_of(id, known, status),
+                    stall: diagnose_stall(id, known, status),
                 }
             })
             .collect();
-        let sum = |of: fn(&NodeProgress) -> Option<u64>| nodes.iter().filter_map(of).sum::<u64>();
+        let sum =
+            |field: fn(&NodeProgress) -> Option<u64>| nodes.iter().filter_map(field).sum::<u64>();
         let pending_cleanup = sum(|n| n.pending_cleanup);
-        let (done, partitions) = (
-            sum(|n| n.bootstrap_partitions_done),
-            sum(|n| n.bootstrap_partitions),
-        );
+        let done = sum(|n| n.bootstrap_partitions_done);
+        let partitions = sum(|n| n.bootstrap_partitions);
         let is_complete = next.is_some_and(LayoutChange::is_complete);
         let is_bootstrapping = next.is_some() && !is_complete && !live.throttle.is_paused();
-        let took = since_latest(known, status).filter(|took| *took >= ESTIMATE_AFTER_S);
-        let took = took.filter(|_| is_bootstrapping && done > 0);
+        let elapsed_s = if is_bootstrapping && done > 0 {
+            seconds_since_latest_layout(known, status)
+                .filter(|seconds| *seconds >= ESTIMATE_AFTER_S)
+        } else {
+            None
+        };
         let keyspace_purges = KeyspacePurge::all(known, status);
-        let is_purging = keyspace_purges.iter().any(KeyspacePurge::is_under_way);
+        let is_purging = keyspace_purges.iter().any(KeyspacePurge::is_in_progress);
         LayoutProgress {
             version: newest.version(),
             stage: match (next, is_complete, pending_cleanup) {
@@ -185,35 +189,38 @@ impl LayoutProgress {
             bootstrap_partitions: partitions,
             bootstrap_partitions_done: done,
             pending_cleanup,
-            remaining_seconds: took.map(|took| took * partitions.saturating_sub(done) / done),
+            remaining_seconds: elapsed_s
+                .map(|elapsed_s| elapsed_s * partitions.saturating_sub(done) / done),
             nodes,
             keyspace_purges,
         }
     }
 
-    /// A line for each of the [`keyspace_purges`](LayoutProgress::keyspace_purges).
+    /// Returns one line per entry of [`keyspace_purges`](LayoutProgress::keyspace_purges).
     #[must_use]
     pub fn describe_keyspace_purges(&self) -> Vec<String> {
         let machines = self.machines();
-        let keyspace_purges = self.keyspace_purges.iter();
-        keyspace_purges.map(|one| one.describe(&machines)).collect()
+        self.keyspace_purges
+            .iter()
+            .map(|purge| purge.describe(&machines))
+            .collect()
     }
 
-    /// The names of the nodes that the change waits for and that do not respond.
+    /// Returns the names of the unresponsive nodes that the change is waiting for.
     #[must_use]
     pub fn waits_for(&self) -> Vec<&str> {
-        let is_under_way = matches!(
+        let is_in_progress = matches!(
             self.stage,
             LayoutStage::Bootstrapping | LayoutStage::Retiring
         );
-        let silent = self.nodes.iter();
-        let silent = silent.filter(|n| {
-            is_under_way && n.bootstrap_partitions.is_none() && n.role != LayoutRole::Dead
+        let silent = self.nodes.iter().filter(|n| {
+            is_in_progress && n.bootstrap_partitions.is_none() && n.role != LayoutRole::Dead
         });
         silent.map(|n| n.name.as_str()).collect()
     }
 
-    /// A sentence with the nodes that have not finished this stage. `None` if there are none.
+    /// Returns a sentence listing the nodes that have not finished this stage, or `None` if all
+    /// have.
     #[must_use]
     pub fn describe_unfinished(&self) -> Option<String> {
         let (work, is_unfinished): (_, fn(&NodeProgress) -> bool) = match self.stage {
@@ -229,7 +236,7 @@ impl LayoutProgress {
             .nodes
             .iter()
             .filter(|n| n.role != LayoutRole::Dead && is_unfinished(n));
-        let names = first_few(nodes.map(|n| n.name.clone()).collect())?;
+        let names = abbreviated_list(nodes.map(|n| n.name.clone()).collect())?;
         Some(format!("{work} pending on {names}."))
     }
 
@@ -237,9 +244,9 @@ impl LayoutProgress {
     /// cause the stalls of others.
     #[must_use]
     pub fn stalls(&self) -> Vec<Warning> {
-        let mut nodes = Vec::from_iter(&self.nodes);
+        let mut nodes: Vec<_> = self.nodes.iter().collect();
         nodes.sort_by_key(|n| n.bootstrap_partitions.is_some());
-        let stalls = Vec::from_iter(nodes.iter().filter_map(|n| n.stall.clone()));
+        let stalls: Vec<_> = nodes.iter().filter_map(|n| n.stall.clone()).collect();
         Warning::group_by_machine(&stalls, &self.machines())
     }
 
@@ -250,24 +257,24 @@ impl LayoutProgress {
     /// A one-line summary, which names the nodes that block the change.
     #[must_use]
     pub fn describe(&self) -> String {
-        let waits = first_few(self.stalls().into_iter().flat_map(|s| s.nodes).collect());
-        let waits = waits.map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
+        let waits = abbreviated_list(self.stalls().into_iter().flat_map(|s| s.nodes).collect())
+            .map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
         match self.stage {
             LayoutStage::Bootstrapping => {
-                let what = if self.paused {
+                let activity = if self.paused {
                     "paused"
                 } else {
                     "bootstrapping"
                 };
-                let left = match self.remaining_seconds {
+                let remaining = match self.remaining_seconds {
                     Some(seconds) if waits.is_empty() && seconds > 1 => {
-                        let left = humantime::format_duration(Duration::from_secs(seconds));
-                        format!(", about {left} left")
+                        let remaining = humantime::format_duration(Duration::from_secs(seconds));
+                        format!(", about {remaining} left")
                     }
                     _ => String::new(),
                 };
                 format!(
-                    "{what}: {} of {} partitions{left}{waits}",
+                    "{activity}: {} of {} partitions{remaining}{waits}",
                     self.bootstrap_partitions_done, self.bootstrap_partitions
                 )
             }
@@ -291,8 +298,8 @@ impl LayoutProgress {
     }
 }
 
-/// Joins the first items, and counts the others. `None` if there are no items.
-fn first_few(mut items: Vec<String>) -> Option<String> {
+/// Joins the first [`NAMED_MAX`] items and appends a count of the rest. Returns `None` if empty.
+fn abbreviated_list(mut items: Vec<String>) -> Option<String> {
     if items.len() > NAMED_MAX {
         let others = items.split_off(NAMED_MAX);
         items.push(format!("{} more", others.len()));
@@ -301,7 +308,7 @@ fn first_few(mut items: Vec<String>) -> Option<String> {
 }
 
 /// Seconds since the queried node received the latest layout, by its own clock.
-fn since_latest(known: &NodeLayoutStatus, status: &ClusterStatus) -> Option<u64> {
+fn seconds_since_latest_layout(known: &NodeLayoutStatus, status: &ClusterStatus) -> Option<u64> {
     let since = known
         .history
         .last()

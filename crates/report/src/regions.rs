@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BacklogTrend, ClusterStatus, RegionLink, span_text};
+use quorate_protocol::{BacklogTrend, ClusterStatus, RegionLink, format_seconds};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{NodeOverview, NodeState};
@@ -38,53 +38,62 @@ pub struct RegionOverview {
     pub unreachable_s: Option<u64>,
 }
 
-/// The regions of these nodes, sorted by name, as seen from region `here`.
+/// Returns the regions of these nodes, sorted by name, as seen from `local_region`.
 pub(crate) fn overview(
     nodes: &[NodeOverview],
     links: &[RegionLink],
-    here: &str,
+    local_region: &str,
 ) -> Vec<RegionOverview> {
     let mut regions: BTreeMap<&str, Vec<&NodeOverview>> = BTreeMap::new();
     for node in nodes {
         regions.entry(&node.region).or_default().push(node);
     }
-    let overview = |(name, nodes): (&str, Vec<&NodeOverview>)| {
-        let unavailable_nodes = nodes.iter().filter(|node| node.state != NodeState::Up);
-        let unavailable_nodes: Vec<String> =
-            unavailable_nodes.map(|node| node.name.clone()).collect();
-        let state = match unavailable_nodes.len() {
-            0 => RegionState::Ok,
-            _ if nodes.iter().all(|node| node.reported.is_none()) => RegionState::Unreachable,
-            _ => RegionState::Degraded,
-        };
-        let mut links = links.iter();
-        let link = links.find(|link| link.from == here && link.to == name);
-        let since = link.and_then(|link| link.unreachable_s);
-        RegionOverview {
-            name: name.to_owned(),
-            nodes: nodes.len(),
-            unavailable_nodes,
-            unreachable_s: since.filter(|_| state == RegionState::Unreachable),
-            state,
-        }
-    };
-    regions.into_iter().map(overview).collect()
+    regions
+        .into_iter()
+        .map(|(name, nodes)| {
+            let unavailable_nodes: Vec<String> = nodes
+                .iter()
+                .filter(|node| node.state != NodeState::Up)
+                .map(|node| node.name.clone())
+                .collect();
+            let state = match unavailable_nodes.len() {
+                0 => RegionState::Ok,
+                _ if nodes.iter().all(|node| node.reported.is_none()) => RegionState::Unreachable,
+                _ => RegionState::Degraded,
+            };
+            let unreachable_s = if state == RegionState::Unreachable {
+                links
+                    .iter()
+                    .find(|link| link.from == local_region && link.to == name)
+                    .and_then(|link| link.unreachable_s)
+            } else {
+                None
+            };
+            RegionOverview {
+                name: name.to_owned(),
+                nodes: nodes.len(),
+                unavailable_nodes,
+                unreachable_s,
+                state,
+            }
+        })
+        .collect()
 }
 
 /// The link between each pair of regions, combined from the reports of all nodes.
 pub(crate) fn links(status: &ClusterStatus) -> Vec<RegionLink> {
     let mut links: BTreeMap<(&str, &str), RegionLink> = BTreeMap::new();
     for reported in status.nodes.iter().flat_map(|node| &node.regions) {
-        let known = links.entry((&reported.from, &reported.to));
-        known
-            .and_modify(|link| join(link, reported))
+        links
+            .entry((&reported.from, &reported.to))
+            .and_modify(|link| merge_link(link, reported))
             .or_insert_with(|| reported.clone());
     }
     links.into_values().collect()
 }
 
-/// Adds the report of another node in the same region.
-fn join(link: &mut RegionLink, other: &RegionLink) {
+/// Merges another node's report of the same link into `link`.
+fn merge_link(link: &mut RegionLink, other: &RegionLink) {
     link.round_trip_us = match (link.round_trip_us, other.round_trip_us) {
         (0, known) | (known, 0) => known,
         (one, other) => one.min(other),
@@ -99,13 +108,13 @@ fn join(link: &mut RegionLink, other: &RegionLink) {
 }
 
 /// Whether no node of region `from` can reach region `to`.
-pub(crate) fn is_cut(links: &[RegionLink], from: &str, to: &str) -> bool {
+pub(crate) fn is_link_down(links: &[RegionLink], from: &str, to: &str) -> bool {
     let mut links = links.iter().filter(|link| link.from == from);
     links.any(|link| link.to == to && link.unreachable_s.is_some())
 }
 
-/// Whether the link between two regions is saturated, in either direction. Requests for the status
-/// may then time out, too. Such a link is always reported as a problem.
+/// Whether the link between two regions is saturated in either direction, in which case status
+/// requests may time out too. A saturated link always produces its own warning.
 pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool {
     let mut links = with_backlog(links, BacklogTrend::Growing);
     links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
@@ -116,31 +125,36 @@ pub(crate) fn warnings(
     regions: &[RegionOverview],
     links: &[RegionLink],
     reporter: &str,
-    here: &str,
+    local_region: &str,
 ) -> Vec<Warning> {
-    let away = |name: &str| {
+    let is_unreachable = |name: &str| {
         let mut regions = regions.iter().filter(|region| region.name == name);
         regions.any(|region| region.state == RegionState::Unreachable)
     };
     let unreachable = regions.iter().filter(|region| {
-        let is_late = region.unreachable_s.is_none() && is_saturated(links, here, &region.name);
-        away(&region.name) && !is_late
+        let is_late =
+            region.unreachable_s.is_none() && is_saturated(links, local_region, &region.name);
+        is_unreachable(&region.name) && !is_late
     });
     let unreachable = unreachable.map(|region| {
-        let whose = match region.nodes {
+        let symptom = match region.nodes {
             1 => "no response from 1 node".to_owned(),
             nodes => format!("no response from {nodes} nodes"),
         };
-        let nodes = Vec::from_iter(region.unavailable_nodes.iter().map(String::as_str));
-        let how = match region.unreachable_s {
-            Some(seconds) => format!("has been unreachable for {}", span_text(seconds)),
+        let nodes: Vec<_> = region
+            .unavailable_nodes
+            .iter()
+            .map(String::as_str)
+            .collect();
+        let condition = match region.unreachable_s {
+            Some(seconds) => format!("has been unreachable for {}", format_seconds(seconds)),
             None => "is unreachable".to_owned(),
         };
         Warning::new(
             WarningCode::RegionUnreachable,
             format!(
-                "Region {} {how}: {whose} (reported by {reporter}). Check the nodes and the \
-                 inter-region network.",
+                "Region {} {condition}: {symptom} (reported by {reporter}). Check the nodes and \
+                 the inter-region network.",
                 region.name
             ),
         )
@@ -148,9 +162,12 @@ pub(crate) fn warnings(
     });
     // A region that is unreachable from here is already reported above.
     let between = links.iter().filter_map(|link| {
-        let is_known = away(&link.from) || away(&link.to);
-        let is_told = link.from > link.to && is_cut(links, &link.to, &link.from);
-        let seconds = link.unreachable_s.filter(|_| !is_known && !is_told)?;
+        let is_known = is_unreachable(&link.from) || is_unreachable(&link.to);
+        let is_reverse_reported = link.from > link.to && is_link_down(links, &link.to, &link.from);
+        if is_known || is_reverse_reported {
+            return None;
+        }
+        let seconds = link.unreachable_s?;
         Some(Warning::new(
             WarningCode::RegionLinkDown,
             format!(
@@ -158,12 +175,14 @@ pub(crate) fn warnings(
                  the network between them.",
                 link.from,
                 link.to,
-                span_text(seconds)
+                format_seconds(seconds)
             ),
         ))
     });
     let saturated = with_backlog(links, BacklogTrend::Growing).map(|link| {
-        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        let from = &link.from;
+        let to = &link.to;
+        let lag = format_seconds(link.lag_ms / 1_000);
         Warning::new(
             WarningCode::RegionLinkSaturated,
             format!(
@@ -178,7 +197,9 @@ pub(crate) fn warnings(
 /// A note for each link that is catching up.
 pub(crate) fn notes(links: &[RegionLink]) -> Vec<Warning> {
     let draining = with_backlog(links, BacklogTrend::Draining).map(|link| {
-        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        let from = &link.from;
+        let to = &link.to;
+        let lag = format_seconds(link.lag_ms / 1_000);
         Warning::new(
             WarningCode::RegionCatchingUp,
             format!("Replication from region {from} to {to} is catching up: lag is {lag}."),
@@ -237,8 +258,7 @@ mod tests {
     }
 
     fn status(silent: &[u64], cut: &[(&str, &str)]) -> ClusterStatus {
-        let reported = (1..=6).filter(|node| !silent.contains(node));
-        let reported = reported.map(|id| {
+        let reported = (1..=6).filter(|node| !silent.contains(node)).map(|id| {
             let others = REGIONS.into_iter().filter(|to| *to != region_of(id));
             let is_cut = |to: &str| cut.contains(&(region_of(id), to));
             NodeStatus {
@@ -279,7 +299,8 @@ mod tests {
             }
             let reporter = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
             let to_us = &mut reporter.regions[1];
-            (to_us.backlog, to_us.lag_ms) = (Some(BacklogTrend::Growing), 46_000);
+            to_us.backlog = Some(BacklogTrend::Growing);
+            to_us.lag_ms = 46_000;
             Overview::new(&status, &layout(), 0).warnings
         };
         for late in [&[][..], &[3], &[3, 6]] {
@@ -292,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_catches_up_hides_no_silent_node() {
+    fn a_draining_link_does_not_hide_unresponsive_nodes() {
         let cases: [(&[u64], WarningCode); 2] = [(&[3], NodeDown), (&[3, 6], RegionUnreachable)];
         for (silent, code) in cases {
             let mut status = status(silent, &[]);
@@ -309,8 +330,11 @@ mod tests {
         assert_eq!(overview.warnings, []);
         let states = overview.regions.iter().map(|region| region.state);
         assert_eq!(states.collect::<Vec<_>>(), [RegionState::Ok; 3]);
-        let pairs = overview.links.iter().map(|link| (&*link.from, &*link.to));
-        let pairs: Vec<_> = pairs.collect();
+        let pairs: Vec<_> = overview
+            .links
+            .iter()
+            .map(|link| (&*link.from, &*link.to))
+            .collect();
         let all = [
             ("ap", "eu"),
             ("ap", "us"),

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::alteration::StagedKeyspaceChange;
 use crate::moves::{KeyspaceDiff, ReplicaAssignments, partitions_of};
 
-/// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
-/// with this. The name of the node follows, or
-/// [`STAGED_KEYSPACE_PREFIX`](crate::STAGED_KEYSPACE_PREFIX) and the name of a keyspace.
+/// The key prefix of staged changes in the [system bucket](quorate_protocol::CLUSTER_BUCKET). It is
+/// followed by a node name, or by
+/// [`STAGED_KEYSPACE_PREFIX`](crate::STAGED_KEYSPACE_PREFIX) and a keyspace name.
 pub const STAGED_PREFIX: &str = "staged/";
 
 /// A staged change of one node or one keyspace.
@@ -28,7 +28,7 @@ pub enum StagedChange {
         /// Whether the node is permanently lost.
         dead: bool,
     },
-    /// The node gets new settings. `None` leaves a setting as it is.
+    /// The node's settings change. `None` keeps the current value.
     Set {
         /// The new weight.
         weight: Option<u32>,
@@ -36,7 +36,7 @@ pub enum StagedChange {
         region: Option<String>,
         /// The new zone.
         zone: Option<String>,
-        /// The machine on which the node runs from now on.
+        /// The new machine.
         #[serde(default)]
         machine: Option<String>,
     },
@@ -76,7 +76,7 @@ impl StagedChange {
         }
     }
 
-    /// Whether this change already includes everything that another one does.
+    /// Whether this change subsumes `other`.
     #[must_use]
     pub fn includes(&self, other: &StagedChange) -> bool {
         other.clone().combine_with(Some(self)) == *self
@@ -121,7 +121,7 @@ impl StagedChange {
 ///
 /// # Errors
 ///
-/// Which change is impossible, and how to remove it.
+/// Returns a message that names the invalid change and explains how to revert it.
 pub fn apply_staged(
     changes: &BTreeMap<String, StagedChange>,
     current: &Layout,
@@ -130,18 +130,20 @@ pub fn apply_staged(
     for spec in current.nodes() {
         nodes.insert(spec.id, spec.clone());
     }
-    let (mut dead, mut alterations) = (BTreeSet::new(), Vec::new());
+    let mut dead = BTreeSet::new();
+    let mut alterations = Vec::new();
     for (name, change) in changes {
         let known = current.node_by_name(name).map(|spec| spec.id);
         match (change, known) {
-            (StagedChange::Alter(staged), _) => alterations.push(staged.complete(current)),
-            // The node has already left. An earlier `apply` could not remove this change from
-            // the staged ones, so ignore it.
+            (StagedChange::Alter(staged), _) => {
+                alterations.push(staged.to_replication_change(current))
+            }
+            // The node has already left, but an earlier `apply` failed to unstage the change.
             (StagedChange::Leave { .. }, None) => {}
             (StagedChange::Join { node }, _) => match nodes.insert(node.id, node.clone()) {
                 Some(other) if other != *node => {
-                    let what = format!("node id {} is already used by {}", node.id.0, other.name);
-                    return Err(invalid_change(name, &what));
+                    let reason = format!("node id {} is already used by {}", node.id.0, other.name);
+                    return Err(invalid_change(name, &reason));
                 }
                 _ => {}
             },
@@ -183,8 +185,8 @@ pub fn apply_staged(
     })
 }
 
-fn invalid_change(name: &str, what: &str) -> String {
-    format!("invalid staged change for {name}: {what}; run `quorate cluster revert {name}`")
+fn invalid_change(name: &str, reason: &str) -> String {
+    format!("invalid staged change for {name}: {reason}; run `quorate cluster revert {name}`")
 }
 
 /// The staged changes, and how much data they would move.
@@ -242,35 +244,46 @@ impl LayoutPlan {
         status: &ClusterStatus,
     ) -> LayoutPlan {
         let current = known.live.newest();
-        // The cluster's own bucket is tiny, and every region has it.
-        let sets = known.keyspaces.iter().map(|named| &named.keyspace);
-        let sets = Vec::from_iter(sets.filter(|set| !set.is_of_cluster()));
-        let moves = sets.iter();
-        let moves =
-            Vec::from_iter(moves.map(|set| KeyspaceDiff::new(set, &known.live, next, status)));
-        let (mut nodes, mut seconds, mut partitions_moved) = (Vec::new(), 0, 0);
+        // Skip the system bucket, which is tiny and replicated to every region.
+        let keyspaces: Vec<_> = known
+            .keyspaces
+            .iter()
+            .map(|named| &named.keyspace)
+            .filter(|keyspace| !keyspace.is_system_keyspace())
+            .collect();
+        let moves: Vec<_> = keyspaces
+            .iter()
+            .map(|keyspace| KeyspaceDiff::new(keyspace, &known.live, next, status))
+            .collect();
+        let mut nodes = Vec::new();
+        let mut seconds = 0;
+        let mut partitions_moved = 0;
         let count =
             |partitions: &BTreeSet<Partition>| u32::try_from(partitions.len()).unwrap_or(u32::MAX);
         let all = current.nodes().iter().chain(next.nodes());
         let specs: BTreeMap<NodeId, &NodeSpec> = all.map(|spec| (spec.id, spec)).collect();
         for (id, spec) in specs {
             // A partition counts once, even if the node holds it for several keyspaces.
-            let of_all_sets =
-                |which: fn(&KeyspaceDiff) -> &ReplicaAssignments| -> BTreeSet<Partition> {
-                    let partitions = moves.iter().flat_map(|one| partitions_of(which(one), id));
+            let partitions_in =
+                |select: fn(&KeyspaceDiff) -> &ReplicaAssignments| -> BTreeSet<Partition> {
+                    let partitions = moves
+                        .iter()
+                        .flat_map(|diff| partitions_of(select(diff), id));
                     partitions.collect()
                 };
-            let before = of_all_sets(|one| &one.before);
-            let after = of_all_sets(|one| &one.after);
-            partitions_moved += count(&of_all_sets(|one| &one.gained));
-            // A keyspace with no replicas in the node's region yet comes from other regions.
-            let (mut bytes_within, mut bytes_between) = (0, 0);
-            for (set, one) in sets.iter().zip(&moves) {
+            let before = partitions_in(|diff| &diff.before);
+            let after = partitions_in(|diff| &diff.after);
+            partitions_moved += count(&partitions_in(|diff| &diff.gained));
+            // A keyspace that has no replicas in the node's region yet is copied from other
+            // regions.
+            let mut bytes_within = 0;
+            let mut bytes_between = 0;
+            for (keyspace, diff) in keyspaces.iter().zip(&moves) {
                 let region = &spec.region;
-                if current.machines(region) > 0 && current.replication(set).covers(region) {
-                    bytes_within += one.bytes_gained_by(id);
+                if current.machines(region) > 0 && current.replication(keyspace).covers(region) {
+                    bytes_within += diff.bytes_gained_by(id);
                 } else {
-                    bytes_between += one.bytes_gained_by(id);
+                    bytes_between += diff.bytes_gained_by(id);
                 }
             }
             if let Some(rates) = bootstrap_rates(id, status) {
@@ -305,8 +318,8 @@ impl LayoutPlan {
     }
 }
 
-/// The rates at which a node of the next layout copies its data. A node that joins has no status
-/// yet, so it gets the highest rates of the others. `None` if no node has reported its rates.
+/// Returns the bootstrap rates of a node in the next layout, or `None` if no node reported any. A
+/// joining node has no status yet, so it is assumed to match the highest rates of the others.
 fn bootstrap_rates(node: NodeId, status: &ClusterStatus) -> Option<BootstrapRates> {
     let own = status.nodes.iter().find(|report| report.id == node.0);
     let all = status
@@ -325,14 +338,16 @@ mod tests {
     use quorate_protocol::KeyspaceStatus;
 
     use super::*;
-    use crate::fixtures::{alteration, default_set, first, known, nodes, status};
+    use crate::fixtures::{
+        alteration, default_keyspace, first_layout, layout_status, nodes, status,
+    };
 
     /// The plan if each node stores 600 MiB of the keyspace `default`.
     fn plan(current: &Layout, next: &Layout) -> LayoutPlan {
         let mut status = status(current);
         for report in &mut status.nodes {
             report.keyspaces = vec![KeyspaceStatus {
-                keyspace: default_set().id(),
+                keyspace: default_keyspace().id(),
                 bytes: 600 << 20,
                 keyspace_purge: None,
                 recovering: Vec::new(),
@@ -343,12 +358,12 @@ mod tests {
                 between_regions: 6 << 20,
             });
         }
-        LayoutPlan::new(&known(&[current]), next, &BTreeMap::new(), &status)
+        LayoutPlan::new(&layout_status(&[current]), next, &BTreeMap::new(), &status)
     }
 
     #[test]
     fn the_duration_follows_from_the_rates_that_the_nodes_report() {
-        let current = first(&["eu"]);
+        let current = first_layout(&["eu"]);
         for (region, seconds) in [("eu", 2), ("us", 100)] {
             let plan = plan(&current, &current.next(nodes(&["eu", region])).unwrap());
             assert_eq!((plan.bytes_moved, plan.seconds), (600 << 20, seconds));
@@ -356,8 +371,8 @@ mod tests {
     }
 
     #[test]
-    fn a_region_without_copies_gets_no_data() {
-        let current = first(&["eu"]);
+    fn a_region_without_replicas_gets_no_data() {
+        let current = first_layout(&["eu"]);
         let next = current.next_altered(nodes(&["eu", "us"]), &[alteration(3, "eu")]);
         let plan = plan(&current, &next.unwrap());
         assert_eq!((plan.partitions_moved, plan.bytes_moved), (0, 0));
@@ -366,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_change_of_n_alone_moves_data() {
-        let three = first(&["eu"; 5]);
+        let three = first_layout(&["eu"; 5]);
         let alter = |layout: &Layout, n| {
             let next = layout.next_altered(nodes(&["eu"; 5]), &[alteration(n, "eu")]);
             next.unwrap()
@@ -374,9 +389,9 @@ mod tests {
         let partitions = u32::from(three.partitions());
         let more = plan(&three, &alter(&three, 5));
         assert_eq!(more.partitions_moved, 2 * partitions);
-        // Three copies have 3000 MiB, and each node rounds down.
+        // Three replicas total 3000 MiB, and each node's estimate is rounded down.
         assert!(more.bytes_moved.abs_diff(2000 << 20) < 5);
-        // The lists of the layout keep their length here.
+        // Lowering n does not shorten the layout's preference lists.
         let fewer = plan(&three, &alter(&three, 1));
         let lost: u32 = fewer.nodes.iter().map(|node| node.partitions_removed).sum();
         assert_eq!((fewer.partitions_moved, lost), (0, 2 * partitions));

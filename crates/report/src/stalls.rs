@@ -1,14 +1,14 @@
-//! Finds out from the status of the nodes why a layout change stalls.
+//! Diagnoses a stalled layout change from the status of the nodes.
 
 use quorate_protocol::{
-    ClusterStatus, LayoutChange, NodeLayoutStatus, NodeStatus, last_region_text, reserve_floor,
+    ClusterStatus, LayoutChange, NodeLayoutStatus, NodeStatus, last_region_message, reserve_floor,
 };
 use quorate_ring::{Keyspace, Layout, NodeId, Partition};
 
 use crate::warning::{Warning, WarningCode};
 
-/// Why a node blocks the layout change. `None` if it has no known fault.
-pub(crate) fn stall_of(
+/// Returns the reason why a node blocks the layout change, or `None` if it has no known fault.
+pub(crate) fn diagnose_stall(
     id: NodeId,
     known: &NodeLayoutStatus,
     status: &ClusterStatus,
@@ -18,7 +18,7 @@ pub(crate) fn stall_of(
     let name = &live.node(id)?.name;
     let not_ready = |report: &NodeStatus| {
         let condition = format!("is not ready: {}", report.not_ready.as_ref()?);
-        Some(stall(WarningCode::NodeNotReady, name, &condition))
+        Some(stall_warning(WarningCode::NodeNotReady, name, &condition))
     };
     if live.changes.is_empty() {
         return report
@@ -34,40 +34,59 @@ pub(crate) fn stall_of(
             .iter()
             .find_map(|other| other.failed_colocated_nodes.get(name));
         return Some(match failure {
-            Some(why) => stall(WarningCode::NodeFailed, name, &format!("has failed: {why}")),
-            None => stall(WarningCode::NodeDown, name, "is not responding"),
+            Some(reason) => stall_warning(
+                WarningCode::NodeFailed,
+                name,
+                &format!("has failed: {reason}"),
+            ),
+            None => stall_warning(WarningCode::NodeDown, name, "is not responding"),
         });
     };
-    // All nodes soon know such buckets, so only the first one reports them.
+    // Every node soon reports the same leaving buckets, so only the first one produces a warning.
     let mut members = status
         .nodes
         .iter()
-        .filter(|by| !live.is_dead(NodeId(by.id)));
-    let first = members.find(|by| !by.leaving_buckets.is_empty());
+        .filter(|member| !live.is_dead(NodeId(member.id)));
+    let first = members.find(|member| !member.leaving_buckets.is_empty());
     let buckets = &report.leaving_buckets;
     if !buckets.is_empty() && first.is_some_and(|first| first.id == report.id) {
-        let condition = format!("reports that {}", last_region_text(buckets));
-        return Some(stall(WarningCode::LastRegionLeaving, name, &condition));
+        let condition = format!("reports that {}", last_region_message(buckets));
+        return Some(stall_warning(
+            WarningCode::LastRegionLeaving,
+            name,
+            &condition,
+        ));
     }
-    // A node that does not respond is named itself.
-    let responses = |name: &&String| {
-        let mut others = status.nodes.iter();
-        others.any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
+    // Only consider responsive peers. An unresponsive one has its own warning.
+    let is_responsive = |name: &&String| {
+        status
+            .nodes
+            .iter()
+            .any(|other| other.name == **name && !live.is_dead(NodeId(other.id)))
     };
-    if let Some(other) = report.unreachable.iter().find(responses) {
+    if let Some(other) = report.unreachable.iter().find(is_responsive) {
         let condition = format!("cannot reach {other}. Check network connectivity");
-        return Some(stall(WarningCode::PeerUnreachable, name, &condition));
+        return Some(stall_warning(
+            WarningCode::PeerUnreachable,
+            name,
+            &condition,
+        ));
     }
-    not_ready(report).or_else(|| stall_of_ready(report, known))
+    not_ready(report).or_else(|| diagnose_ready_node(report, known))
 }
 
-fn stall_of_ready(report: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning> {
+/// Returns the reason why a node that is responsive and ready still blocks the layout change.
+fn diagnose_ready_node(report: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warning> {
     let work = &report.maintenance;
     let is_fenced = report.layout_version >= known.live.newest().version();
     let mut unhealthy = report.unhealthy.iter();
     if let Some((_, symptom)) = unhealthy.find(|(id, _)| *id == report.id) {
         let condition = format!("is unhealthy: {symptom}");
-        return Some(stall(WarningCode::NodeUnhealthy, &report.name, &condition));
+        return Some(stall_warning(
+            WarningCode::NodeUnhealthy,
+            &report.name,
+            &condition,
+        ));
     }
     let (code, condition) = if !is_fenced && work.pending_cleanup > 0 {
         (
@@ -96,17 +115,20 @@ fn stall_of_ready(report: &NodeStatus, known: &NodeLayoutStatus) -> Option<Warni
     } else {
         return None;
     };
-    Some(stall(code, &report.name, condition))
+    Some(stall_warning(code, &report.name, condition))
 }
 
-fn stall(code: WarningCode, node: &str, condition: &str) -> Warning {
+fn stall_warning(code: WarningCode, node: &str, condition: &str) -> Warning {
     Warning::for_node(code, node, format!("{node} {condition}.")).with_cause(condition)
 }
 
-/// Whether a node rejects data that the change may still have to give it.
+/// Whether a node lacks the disk space for data that the change may still send it.
 fn is_out_of_space(report: &NodeStatus, known: &NodeLayoutStatus) -> bool {
-    let (id, work, live) = (NodeId(report.id), &report.maintenance, &known.live);
-    let (free, reserve) = (report.disk_free_bytes, report.disk_reserve_bytes);
+    let id = NodeId(report.id);
+    let work = &report.maintenance;
+    let live = &known.live;
+    let free = report.disk_free_bytes;
+    let reserve = report.disk_reserve_bytes;
     if free >= reserve || live.newest().node(id).is_none() {
         return false;
     }
@@ -114,11 +136,16 @@ fn is_out_of_space(report: &NodeStatus, known: &NodeLayoutStatus) -> bool {
     if live.change().is_some_and(LayoutChange::is_complete) {
         return is_at_floor;
     }
-    let gains = |set: &Keyspace| {
-        let holds = |layout: &Layout, partition| layout.primaries(partition, set).contains(&id);
+    let gains_partitions = |keyspace: &Keyspace| {
+        let holds =
+            |layout: &Layout, partition| layout.primaries(partition, keyspace).contains(&id);
         let mut partitions = (0..live.current.partitions()).map(Partition);
         partitions.any(|p| holds(live.newest(), p) && !holds(&live.current, p))
     };
     work.bootstrap_partitions_done < work.bootstrap_partitions
-        && (is_at_floor || known.keyspaces.iter().any(|named| gains(&named.keyspace)))
+        && (is_at_floor
+            || known
+                .keyspaces
+                .iter()
+                .any(|named| gains_partitions(&named.keyspace)))
 }

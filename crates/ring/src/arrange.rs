@@ -1,18 +1,18 @@
 //! Orders the preference list of each partition of one region.
 //!
-//! A bucket with fewer replicas than the lists hold uses a prefix of each list. So the order of a
-//! list decides placement too. The order has two goals:
+//! A bucket whose replication factor is below the list length uses a prefix of each list, so the
+//! order of a list affects placement too. The order has two goals:
 //!
-//! * *Zones take turns*: a zone's second node comes after the first node of every other zone. A
-//!   prefix then covers as many zones as it has nodes, while there are zones left.
+//! * *Zone interleaving*: a zone's second node comes after the first node of every other zone, so
+//!   every prefix covers as many zones as possible.
 //! * *Balance*: for each m, every node has the same fraction of its replicas among the first m
-//!   places of the lists, as nearly as possible.
+//!   positions of the lists, as nearly as possible.
 //!
-//! A node that keeps a replica also keeps its place in the list, because a move up or down would
-//! move data of buckets with fewer replicas. Two things remain free: the places of newly assigned
-//! nodes, and the partitions in which a node gives up replicas. The second is used first to spread
-//! the changes, so that no partition changes two of its replicas while another changes none, and
-//! then for balance.
+//! A node that keeps a replica also keeps its position in the list, because shifting it would move
+//! the data of buckets with fewer replicas. That leaves two degrees of freedom: the positions of
+//! newly assigned nodes, and the partitions in which a node gives up replicas. The latter is used
+//! first to spread the changes, so that no partition changes two of its replicas while another
+//! changes none, and then for balance.
 //!
 //! In a first layout, the number of lists that a node leads is within a few of its fair share.
 //! After random changes of the cluster, the node with the largest excess leads more lists than its
@@ -25,18 +25,18 @@
 
 use crate::balance::{Member, ZoneBounds};
 
-/// A replica's place in a partition's list.
+/// One entry of a partition's preference list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replica {
     member: usize,
-    /// The member already had this replica and keeps its place.
+    /// Whether the member already had this replica, and so keeps its position.
     kept: bool,
-    /// The member that had this replica before, if `member` took it over.
+    /// The previous owner of this replica, if `member` took it over.
     from: Option<usize>,
 }
 
 impl Replica {
-    /// A replica that its node had before and keeps.
+    /// A replica that stays on its previous node.
     pub(crate) fn kept(member: usize) -> Replica {
         Replica {
             member,
@@ -61,7 +61,7 @@ impl Replica {
 }
 
 /// Maximum number of trials per partition. It bounds the time of a layout change: with the default
-/// 256 partitions it allows a million trials, which take some ten milliseconds. Without a bound,
+/// 256 partitions it allows a million trials, which take about ten milliseconds. Without a bound,
 /// the time would grow with the square of the number of partitions.
 const TRIALS_PER_PARTITION: usize = 4096;
 
@@ -95,32 +95,32 @@ struct ReplicaOrdering<'a> {
     members: &'a [Member],
     bounds: &'a ZoneBounds,
     lists: Vec<Vec<Replica>>,
-    copies: usize,
+    replica_count: usize,
     /// Number of replicas of each member, over all lists.
     total: Vec<i64>,
-    /// Number of replicas of each member within each prefix of the lists. The index is the member
-    /// times `copies`, plus the prefix length less one. The last prefix is the whole list.
+    /// Number of replicas of each member within each prefix of the lists, at index
+    /// `member * replica_count + prefix_length - 1`. The last prefix is the whole list.
     within: Vec<i64>,
-    /// Number of replicas in each list that are not kept.
+    /// Number of newly assigned replicas in each list.
     changed: Vec<i64>,
 }
 
 impl<'a> ReplicaOrdering<'a> {
     fn new(members: &'a [Member], bounds: &'a ZoneBounds, lists: Vec<Vec<Replica>>) -> Self {
-        let copies = lists.first().map_or(0, Vec::len);
+        let replica_count = lists.first().map_or(0, Vec::len);
         let mut arrangement = ReplicaOrdering {
             members,
             bounds,
-            copies,
+            replica_count,
             total: vec![0; members.len()],
-            within: vec![0; members.len() * copies],
+            within: vec![0; members.len() * replica_count],
             changed: Vec::with_capacity(lists.len()),
             lists: Vec::with_capacity(lists.len()),
         };
         for list in &lists {
             assert_eq!(
                 list.len(),
-                copies,
+                replica_count,
                 "replica count differs between partitions"
             );
             for replica in list {
@@ -128,9 +128,9 @@ impl<'a> ReplicaOrdering<'a> {
             }
         }
         for list in lists {
-            let list = arrangement.in_turn(list);
-            for (place, replica) in list.iter().enumerate() {
-                arrangement.count(replica.member, place, copies, 1);
+            let list = arrangement.interleave_zones(list);
+            for (position, replica) in list.iter().enumerate() {
+                arrangement.add_to_counts(replica.member, position, replica_count, 1);
             }
             let changed = list.iter().filter(|replica| !replica.kept).count();
             arrangement.changed.push(changed as i64);
@@ -143,29 +143,31 @@ impl<'a> ReplicaOrdering<'a> {
         self.members[replica.member].zone
     }
 
-    /// Reorders the list so that its zones take turns, and otherwise keeps its order. A list
-    /// without kept replicas has no order yet. Each of its places then gets the member that has the
-    /// fewest replicas up to that place, relative to its total.
-    fn in_turn(&self, mut list: Vec<Replica>) -> Vec<Replica> {
-        let fresh = list.iter().all(|replica| !replica.kept);
+    /// Reorders the list so that its zones are interleaved, and otherwise preserves its order. A
+    /// list without kept replicas has no order yet, so each position gets the member that has the
+    /// fewest replicas up to that position, relative to its total.
+    fn interleave_zones(&self, mut list: Vec<Replica>) -> Vec<Replica> {
+        let is_unordered = list.iter().all(|replica| !replica.kept);
         let mut ordered: Vec<Replica> = Vec::with_capacity(list.len());
         while !list.is_empty() {
-            let place = ordered.len();
-            let turn = |replica: &Replica| {
+            let position = ordered.len();
+            let rank_in_zone = |replica: &Replica| {
                 let zone = self.zone(*replica);
                 ordered.iter().filter(|s| self.zone(**s) == zone).count()
             };
             let next = (0..list.len())
                 .min_by(|&a, &b| {
-                    let by_turn = turn(&list[a]).cmp(&turn(&list[b]));
-                    by_turn.then_with(|| {
-                        if !fresh {
+                    let by_rank = rank_in_zone(&list[a]).cmp(&rank_in_zone(&list[b]));
+                    by_rank.then_with(|| {
+                        if !is_unordered {
                             return a.cmp(&b);
                         }
                         // Replicas already within this prefix, relative to all replicas of the
                         // member.
-                        let (a, b) = (list[a].member, list[b].member);
-                        let (x, y) = (self.prefix(a, place), self.prefix(b, place));
+                        let a = list[a].member;
+                        let b = list[b].member;
+                        let x = self.prefix_count(a, position);
+                        let y = self.prefix_count(b, position);
                         (x * self.total[b]).cmp(&(y * self.total[a]))
                     })
                 })
@@ -175,33 +177,32 @@ impl<'a> ReplicaOrdering<'a> {
         ordered
     }
 
-    fn prefix(&self, member: usize, place: usize) -> i64 {
-        self.within[member * self.copies + place]
+    fn prefix_count(&self, member: usize, position: usize) -> i64 {
+        self.within[member * self.replica_count + position]
     }
 
-    /// Adds `by` to the member's counts in every prefix that ends at places `from..to`.
-    fn count(&mut self, member: usize, from: usize, to: usize, by: i64) {
-        for place in from..to {
-            self.within[member * self.copies + place] += by;
+    /// Adds `delta` to the member's count for every prefix that ends at a position in `from..to`.
+    fn add_to_counts(&mut self, member: usize, from: usize, to: usize, delta: i64) {
+        for position in from..to {
+            self.within[member * self.replica_count + position] += delta;
         }
     }
 
-    /// Returns the change of the sum of squared deviations if the member's counts change by `by`,
-    /// which is 1 or -1. Deviations are multiplied by the number of replicas, so that they stay
-    /// whole numbers.
-    fn cost_change(&self, member: usize, from: usize, to: usize, by: i64) -> i64 {
-        let copies = self.copies as i64;
+    /// Returns the change in the sum of squared deviations if the member's counts change by
+    /// `delta`, which is 1 or -1. Deviations are scaled by the replica count to keep them integral.
+    fn cost_change(&self, member: usize, from: usize, to: usize, delta: i64) -> i64 {
+        let replica_count = self.replica_count as i64;
         (from..to)
-            .map(|place| {
-                let due = self.total[member] * (place as i64 + 1);
-                let deviation = copies * self.prefix(member, place) - due;
-                2 * by * copies * deviation + copies * copies
+            .map(|position| {
+                let due = self.total[member] * (position as i64 + 1);
+                let deviation = replica_count * self.prefix_count(member, position) - due;
+                2 * delta * replica_count * deviation + replica_count * replica_count
             })
             .sum()
     }
 
-    /// Returns the change of the sum of squared deviations if the member at place `i` of a list and
-    /// the member at place `j` of the same or another list trade places.
+    /// Returns the change in the sum of squared deviations if member `a` at position `i` swaps with
+    /// member `b` at position `j` of the same or another list.
     fn swap_cost_change(&self, a: usize, i: usize, b: usize, j: usize) -> i64 {
         if i < j {
             self.cost_change(b, i, j, 1) + self.cost_change(a, i, j, -1)
@@ -212,61 +213,63 @@ impl<'a> ReplicaOrdering<'a> {
 
     fn swap_counts(&mut self, a: usize, i: usize, b: usize, j: usize) {
         if i < j {
-            self.count(b, i, j, 1);
-            self.count(a, i, j, -1);
+            self.add_to_counts(b, i, j, 1);
+            self.add_to_counts(a, i, j, -1);
         } else {
-            self.count(a, j, i, 1);
-            self.count(b, j, i, -1);
+            self.add_to_counts(a, j, i, 1);
+            self.add_to_counts(b, j, i, -1);
         }
     }
 
-    /// Whether the list follows the zone rule and its zones take turns.
+    /// Whether the list obeys the zone rule and its zones are interleaved.
     fn is_valid(&self, list: &[Replica]) -> bool {
-        let turn = |place: usize| {
-            let zone = self.zone(list[place]);
-            list[..place]
+        let rank_in_zone = |position: usize| {
+            let zone = self.zone(list[position]);
+            list[..position]
                 .iter()
                 .filter(|s| self.zone(**s) == zone)
                 .count()
         };
-        let in_turn = (1..list.len()).all(|place| turn(place - 1) <= turn(place));
-        let spread = (0..self.bounds.most.len()).all(|zone| {
+        let is_interleaved =
+            (1..list.len()).all(|position| rank_in_zone(position - 1) <= rank_in_zone(position));
+        let obeys_zone_rule = (0..self.bounds.most.len()).all(|zone| {
             let held = list.iter().filter(|s| self.zone(**s) == zone).count();
             (self.bounds.least[zone]..=self.bounds.most[zone]).contains(&held)
         });
-        in_turn && spread
+        is_interleaved && obeys_zone_rule
     }
 
-    /// Like [`ReplicaOrdering::is_valid`], for list `p` with another member at `place`.
-    fn is_valid_with(&mut self, p: usize, place: usize, member: usize) -> bool {
-        let replica = self.lists[p][place];
+    /// Like [`ReplicaOrdering::is_valid`], for list `p` with another member at `position`.
+    fn is_valid_with(&mut self, p: usize, position: usize, member: usize) -> bool {
+        let replica = self.lists[p][position];
         if self.members[member].zone == self.zone(replica) {
             return true;
         }
         let mut list = std::mem::take(&mut self.lists[p]);
-        list[place].member = member;
+        list[position].member = member;
         let is_valid = self.is_valid(&list);
-        list[place] = replica;
+        list[position] = replica;
         self.lists[p] = list;
         is_valid
     }
 
-    /// Swaps replicas within a list where both are new, if that improves the balance. Returns
-    /// whether any swap was made.
+    /// Swaps pairs of newly assigned replicas within each list if that improves the balance.
+    /// Returns whether any swap was made.
     fn reorder(&mut self) -> bool {
         let mut improved = false;
         for p in 0..self.lists.len() {
-            for i in 0..self.copies {
-                for j in i + 1..self.copies {
-                    let (x, y) = (self.lists[p][i], self.lists[p][j]);
+            for i in 0..self.replica_count {
+                for j in i + 1..self.replica_count {
+                    let x = self.lists[p][i];
+                    let y = self.lists[p][j];
                     if x.kept || y.kept || self.swap_cost_change(x.member, i, y.member, j) >= 0 {
                         continue;
                     }
                     let mut list = self.lists[p].clone();
-                    (list[i].member, list[j].member) = (y.member, x.member);
-                    // `from` stays with the place and does not move with the member. It says which
-                    // member may return to this place, and a member may return only to its own
-                    // place.
+                    list[i].member = y.member;
+                    list[j].member = x.member;
+                    // `from` is not swapped: it records the previous owner of a position, and a
+                    // member may only return to its own position.
                     if self.is_valid(&list) {
                         self.swap_counts(x.member, i, y.member, j);
                         self.lists[p] = list;
@@ -278,17 +281,17 @@ impl<'a> ReplicaOrdering<'a> {
         improved
     }
 
-    /// Trades replicas between two lists, if that spreads the changes better, or improves the
-    /// balance at equal spread. Returns whether any trade was made.
+    /// Swaps replicas between pairs of lists if that spreads the changes better, or improves the
+    /// balance at equal spread. Returns whether any swap was made.
     fn swap_between_lists(&mut self, trials: &mut usize) -> bool {
         let mut improved = false;
         for p in 0..self.lists.len() {
-            for i in 0..self.copies {
+            for i in 0..self.replica_count {
                 if self.lists[p][i].kept {
                     continue;
                 }
                 for q in 0..self.lists.len() {
-                    for j in 0..self.copies {
+                    for j in 0..self.replica_count {
                         if *trials == 0 {
                             return false;
                         }
@@ -296,7 +299,7 @@ impl<'a> ReplicaOrdering<'a> {
                         if q == p || self.lists[p][i].kept {
                             continue;
                         }
-                        improved |= self.give_back(p, i, q, j) || self.exchange(p, i, q, j);
+                        improved |= self.try_give_back(p, i, q, j) || self.try_exchange(p, i, q, j);
                     }
                 }
             }
@@ -304,11 +307,12 @@ impl<'a> ReplicaOrdering<'a> {
         improved
     }
 
-    /// The member that took over the replica at `(p, i)` gives it back. It takes over the same
-    /// node's replica at `(q, j)` instead.
-    fn give_back(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
-        let (taken, other) = (self.lists[p][i], self.lists[q][j]);
-        if !other.kept || taken.from != Some(other.member) || self.holds(q, taken.member) {
+    /// Tries to return the replica at `(p, i)` to its previous owner, and to let its new owner take
+    /// over that node's replica at `(q, j)` instead. Returns whether it did.
+    fn try_give_back(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
+        let taken = self.lists[p][i];
+        let other = self.lists[q][j];
+        if !other.kept || taken.from != Some(other.member) || self.list_contains(q, taken.member) {
             return false;
         }
         let owner = other.member;
@@ -328,15 +332,16 @@ impl<'a> ReplicaOrdering<'a> {
         true
     }
 
-    /// Two newly assigned members in different lists trade places.
-    fn exchange(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
-        let (x, y) = (self.lists[p][i], self.lists[q][j]);
+    /// Tries to swap two newly assigned members of different lists. Returns whether it did.
+    fn try_exchange(&mut self, p: usize, i: usize, q: usize, j: usize) -> bool {
+        let x = self.lists[p][i];
+        let y = self.lists[q][j];
         if y.kept
             || i == j
             || x.member == y.member
             || self.swap_cost_change(x.member, i, y.member, j) >= 0
-            || self.holds(p, y.member)
-            || self.holds(q, x.member)
+            || self.list_contains(p, y.member)
+            || self.list_contains(q, x.member)
             || !self.is_valid_with(p, i, y.member)
             || !self.is_valid_with(q, j, x.member)
         {
@@ -348,7 +353,7 @@ impl<'a> ReplicaOrdering<'a> {
         true
     }
 
-    fn holds(&self, p: usize, member: usize) -> bool {
+    fn list_contains(&self, p: usize, member: usize) -> bool {
         self.lists[p].iter().any(|replica| replica.member == member)
     }
 }

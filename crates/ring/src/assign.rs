@@ -1,17 +1,15 @@
 //! Replica placement by minimum-cost flow: computes which partitions each node of one region holds.
 //!
-//! This is a flow problem. Each unit of flow is one replica. It goes from a source to a partition,
-//! then to one of the partition's zones, then to a node, and from there to a sink. Each zone gets
-//! its minimum number of replicas directly, and the zones of a partition share the rest. A node
-//! passes on at most its share. The maximum flows in whole numbers are exactly the placements that
-//! obey the zone rule and the shares. A replica that a node has today costs nothing and a new one
-//! costs one. So the cheapest maximum flow moves the minimum number of replicas for these shares,
-//! not just nearly the minimum.
+//! Each unit of flow is one replica. It goes from the source to a partition, then to one of the
+//! partition's zones, then to a node, and from there to the sink. Each zone gets its minimum number
+//! of replicas directly, and the zones of a partition share the rest. A node's capacity is its
+//! share. The integral maximum flows are exactly the placements that obey the zone rule and the
+//! shares. An existing replica costs 0 and a new one costs 1, so the cheapest maximum flow moves
+//! exactly the minimum number of replicas for these shares.
 //!
-//! The very first placement uses the same computation, with a round-robin draft in place of an
-//! older layout. The draft breaks ties by a hash, so that nodes are combined in many ways. If a
-//! node is lost, its load is then spread over all other nodes, and does not fall on only two of
-//! them.
+//! The first placement uses the same computation, with a round-robin placement in place of an older
+//! layout. Ties are broken by a hash, so that each node shares partitions with many others. The
+//! load of a lost node then spreads over all other nodes, rather than falling on only two.
 
 use crate::arrange::{self, Replica};
 use crate::balance::{Member, ReplicaQuotas, ZoneBounds};
@@ -21,77 +19,76 @@ use crate::flow::Network;
 pub(crate) struct Region {
     pub(crate) partitions: usize,
     /// Replicas of each partition, at most as many as there are members.
-    pub(crate) copies: usize,
+    pub(crate) replica_count: usize,
     /// Sorted by id.
     pub(crate) members: Vec<Member>,
-    /// Each partition's list in the previous layout, as positions among the members. `None` is a
-    /// replica of a node that has left. Empty if there is no previous layout.
+    /// Each partition's list in the previous layout, as indexes into `members`. `None` is a replica
+    /// on a node that has left. Empty if there is no previous layout.
     pub(crate) previous: Vec<Vec<Option<usize>>>,
 }
 
 impl Region {
-    /// The ordered list of each partition, by position among the members.
+    /// Returns the ordered list of each partition, as indexes into `members`.
     pub(crate) fn assign(&self) -> Vec<Vec<usize>> {
-        let bounds = ZoneBounds::of(&self.members, self.copies);
-        let mut shares = ReplicaQuotas::of(&self.members, &bounds, self.partitions, self.copies);
+        let bounds = ZoneBounds::of(&self.members, self.replica_count);
+        let mut shares =
+            ReplicaQuotas::of(&self.members, &bounds, self.partitions, self.replica_count);
         let lists = if self.previous.is_empty() {
-            // There is no data yet, so no move can be saved: use exactly the fair numbers.
+            // There is no data to move yet, so use exactly the fair shares, without tolerance.
             shares.least.clone_from(&shares.fair);
             shares.most.clone_from(&shares.fair);
-            let draft = self.draft(&bounds, &shares.fair);
-            let sets = self.nearest_sets(&bounds, &shares, &draft);
-            let deal = |set: Vec<usize>| {
-                let free = |member| Replica::free(member);
-                set.into_iter().map(free).collect()
-            };
-            sets.into_iter().map(deal).collect()
+            let initial = self.round_robin_placement(&bounds, &shares.fair);
+            self.place_with_fewest_moves(&bounds, &shares, &initial)
+                .into_iter()
+                .map(|set| set.into_iter().map(Replica::free).collect())
+                .collect()
         } else {
             let kept: Vec<Vec<usize>> = self
                 .previous
                 .iter()
                 .map(|list| list.iter().copied().flatten().collect())
                 .collect();
-            let sets = self.nearest_sets(&bounds, &shares, &kept);
+            let sets = self.place_with_fewest_moves(&bounds, &shares, &kept);
             self.keep_order(sets)
         };
         arrange::arrange(&self.members, &bounds, lists)
     }
 
-    /// Makes a first placement that obeys the zone rule and nearly the shares. Each partition takes
-    /// the nodes that are furthest behind the number of replicas due by then.
-    fn draft(&self, bounds: &ZoneBounds, fair: &[u32]) -> Vec<Vec<usize>> {
-        let mut dealt = vec![0_i64; self.members.len()];
-        let mut draft = Vec::with_capacity(self.partitions);
+    /// Returns an initial placement that obeys the zone rule and approximates the shares. Each
+    /// partition takes the nodes that are furthest behind their pro-rata share.
+    fn round_robin_placement(&self, bounds: &ZoneBounds, fair: &[u32]) -> Vec<Vec<usize>> {
+        let mut assigned = vec![0_i64; self.members.len()];
+        let mut lists = Vec::with_capacity(self.partitions);
         for partition in 0..self.partitions {
             let mut by_need: Vec<usize> = (0..self.members.len()).collect();
             by_need.sort_by_cached_key(|&v| {
                 let due = i64::from(fair[v]) * (partition as i64 + 1);
-                let behind = due - dealt[v] * self.partitions as i64;
-                (-behind, mix(partition, self.members[v].id))
+                let behind = due - assigned[v] * self.partitions as i64;
+                (-behind, tie_breaker(partition, self.members[v].id))
             });
-            let mut list = Vec::with_capacity(self.copies);
+            let mut list = Vec::with_capacity(self.replica_count);
             let mut in_zone = vec![0; bounds.most.len()];
             for limits in [&bounds.least, &bounds.most] {
                 for &v in &by_need {
                     let zone = self.members[v].zone;
-                    if list.len() < self.copies
+                    if list.len() < self.replica_count
                         && in_zone[zone] < limits[zone]
                         && !list.contains(&v)
                     {
                         in_zone[zone] += 1;
-                        dealt[v] += 1;
+                        assigned[v] += 1;
                         list.push(v);
                     }
                 }
             }
-            draft.push(list);
+            lists.push(list);
         }
-        draft
+        lists
     }
 
     /// Returns sets of nodes that obey the zone rule and the shares, with the fewest replicas that
     /// are not in `kept`.
-    fn nearest_sets(
+    fn place_with_fewest_moves(
         &self,
         bounds: &ZoneBounds,
         shares: &ReplicaQuotas,
@@ -99,9 +96,9 @@ impl Region {
     ) -> Vec<Vec<usize>> {
         let zones = bounds.most.len();
         let nodes = self.members.len();
-        let total = self.partitions * self.copies;
-        // A node's least number of replicas is more important than few moves. So one replica too
-        // few costs more than moving every replica of the region.
+        let total = self.partitions * self.replica_count;
+        // A node's minimum share takes priority over minimising moves, so a shortfall of one
+        // replica costs more than moving every replica of the region.
         let shortfall = total as i64 + 1;
 
         const SOURCE: usize = 0;
@@ -112,23 +109,24 @@ impl Region {
         let mut network = Network::new(partition(self.partitions));
 
         for v in 0..nodes {
-            network.arc(node(v), SINK, shares.least[v], 0);
-            network.arc(node(v), SINK, shares.most[v] - shares.least[v], shortfall);
+            network.add_arc(node(v), SINK, shares.least[v], 0);
+            network.add_arc(node(v), SINK, shares.most[v] - shares.least[v], shortfall);
         }
-        let any_zone = self.copies - bounds.least.iter().sum::<usize>();
+        let any_zone = self.replica_count - bounds.least.iter().sum::<usize>();
         let mut possible = Vec::with_capacity(self.partitions * nodes);
         for (p, kept) in kept.iter().enumerate() {
-            network.arc(SOURCE, partition(p), any_zone as u32, 0);
+            network.add_arc(SOURCE, partition(p), any_zone as u32, 0);
             for z in 0..zones {
-                let (least, most) = (bounds.least[z], bounds.most[z]);
-                network.arc(SOURCE, zone_of(p, z), least as u32, 0);
-                network.arc(partition(p), zone_of(p, z), (most - least) as u32, 0);
+                let least = bounds.least[z];
+                let most = bounds.most[z];
+                network.add_arc(SOURCE, zone_of(p, z), least as u32, 0);
+                network.add_arc(partition(p), zone_of(p, z), (most - least) as u32, 0);
             }
             let mut order: Vec<usize> = (0..nodes).collect();
-            order.sort_by_cached_key(|&v| mix(p, self.members[v].id));
+            order.sort_by_cached_key(|&v| tie_breaker(p, self.members[v].id));
             for v in order {
                 let cost = i64::from(!kept.contains(&v));
-                let arc = network.arc(zone_of(p, self.members[v].zone), node(v), 1, cost);
+                let arc = network.add_arc(zone_of(p, self.members[v].zone), node(v), 1, cost);
                 possible.push((p, v, arc));
             }
         }
@@ -138,7 +136,7 @@ impl Region {
             sent, total as u64,
             "no placement satisfies the ownership targets"
         );
-        let mut sets = vec![Vec::with_capacity(self.copies); self.partitions];
+        let mut sets = vec![Vec::with_capacity(self.replica_count); self.partitions];
         for (p, v, arc) in possible {
             if network.flow(arc) == 1 {
                 sets[p].push(v);
@@ -147,8 +145,8 @@ impl Region {
         sets
     }
 
-    /// Puts the sets in the order of the previous lists. Nodes that stay keep their places. Newly
-    /// assigned nodes take the places that became free.
+    /// Orders the sets like the previous lists. Remaining nodes keep their positions, and newly
+    /// assigned nodes fill the vacated ones.
     fn keep_order(&self, sets: Vec<Vec<usize>>) -> Vec<Vec<Replica>> {
         let mut lists = Vec::with_capacity(sets.len());
         for (set, previous) in sets.into_iter().zip(&self.previous) {
@@ -157,22 +155,21 @@ impl Region {
                 .copied()
                 .filter(|&v| !previous.contains(&Some(v)))
                 .collect();
-            // If lists become shorter, more places are free than are needed. The last ones stay
-            // empty.
-            let mut list = Vec::with_capacity(self.copies);
-            for &was in previous {
-                match was {
+            // If the lists shrink, more positions are vacated than needed, and the last ones are
+            // dropped.
+            let mut list = Vec::with_capacity(self.replica_count);
+            for &previous_owner in previous {
+                match previous_owner {
                     Some(v) if set.contains(&v) => list.push(Replica::kept(v)),
                     _ if new.is_empty() => {}
                     _ => {
-                        // Prefer a node of the same zone, so that the list's zones still take
-                        // turns.
-                        let zone = was.map(|v| self.members[v].zone);
-                        let at = new
+                        // Prefer a node in the same zone, so that the zones stay interleaved.
+                        let zone = previous_owner.map(|v| self.members[v].zone);
+                        let index = new
                             .iter()
                             .position(|&v| Some(self.members[v].zone) == zone)
                             .unwrap_or(0);
-                        list.push(Replica::taken(new.remove(at), was));
+                        list.push(Replica::taken(new.remove(index), previous_owner));
                     }
                 }
             }
@@ -183,10 +180,9 @@ impl Region {
     }
 }
 
-/// Returns a number that looks random and depends only on its two inputs (the finaliser of
-/// SplitMix64, Steele, Lea and Flood 2014). It only breaks ties, so a cryptographic hash would have
-/// no advantage.
-fn mix(partition: usize, id: u64) -> u64 {
+/// Returns a pseudo-random hash of the two inputs (the finaliser of SplitMix64, Steele, Lea and
+/// Flood 2014). It only breaks ties, so it need not be cryptographic.
+fn tie_breaker(partition: usize, id: u64) -> u64 {
     let mut x = id ^ (partition as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     for _ in 0..2 {
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -10,8 +10,8 @@
 //!
 //! So three replicas in three or more zones never share a zone. In two zones they split 2 and 1.
 //! Four replicas in two zones split 2 and 2, and never 3 and 1, because the loss of one zone could
-//! then leave a single copy. A zone with little weight therefore holds more than its share: safety
-//! comes first, balance second.
+//! then leave a single replica. A zone with little weight therefore holds more than its share:
+//! fault tolerance takes priority over balance.
 //!
 //! # Shares
 //!
@@ -22,8 +22,8 @@
 //!
 //! The numbers can be computed without searching for a placement. If every partition got the same
 //! fraction of every node, any numbers within the bounds below would be met. A flow problem with
-//! whole capacities that has a fractional solution also has a whole one. So a placement with given
-//! numbers exists exactly when
+//! integer capacities that has a fractional solution also has an integral one, so a placement with
+//! given numbers exists exactly when
 //!
 //! * no node has more replicas than there are partitions,
 //! * every zone's sum lies between its two bounds times the partitions, and
@@ -40,7 +40,7 @@ pub(crate) struct Member {
     pub(crate) id: u64,
     /// At least 1. A machine's weight is the sum of those of its nodes, which may exceed `u32`.
     pub(crate) weight: u64,
-    /// Its zone, counted from 0 within the region.
+    /// The index of the node's zone within the region.
     pub(crate) zone: usize,
 }
 
@@ -52,43 +52,43 @@ pub(crate) struct ZoneBounds {
 }
 
 impl ZoneBounds {
-    /// The most even spread of `copies` over the zones of these nodes. There must be at least as
-    /// many nodes as replicas.
-    pub(crate) fn of(members: &[Member], copies: usize) -> ZoneBounds {
-        assert!(copies <= members.len(), "replica count exceeds node count");
+    /// The most even spread of `replica_count` replicas over the zones of these nodes. There must
+    /// be at least as many nodes as replicas.
+    pub(crate) fn of(members: &[Member], replica_count: usize) -> ZoneBounds {
+        assert!(
+            replica_count <= members.len(),
+            "replica count exceeds node count"
+        );
         let zones = members.iter().map(|member| member.zone + 1).max();
         let mut nodes = vec![0; zones.unwrap_or(0)];
         for member in members {
             nodes[member.zone] += 1;
         }
-        let held = |c: usize| nodes.iter().map(|&n| c.min(n)).collect::<Vec<_>>();
-        let c = (1..=copies)
-            .find(|&c| held(c).iter().sum::<usize>() >= copies)
+        let zone_counts = |c: usize| nodes.iter().map(|&n| c.min(n)).collect::<Vec<_>>();
+        let c = (1..=replica_count)
+            .find(|&c| zone_counts(c).iter().sum::<usize>() >= replica_count)
             .expect("one copy on each node suffices");
         ZoneBounds {
-            least: held(c - 1),
-            most: held(c),
+            least: zone_counts(c - 1),
+            most: zone_counts(c),
         }
     }
 }
 
-/// Tolerance: a node may differ from its fair number of replicas by one part in `SLACK`, or by one
-/// replica, if only moves would correct it. Without tolerance, a change of one weight would also
-/// move replicas between other nodes, just because of rounding. The price is that a node may be off
-/// by 5 %, but most nodes are much closer to their fair number.
+/// The tolerance: to avoid moves, a node may differ from its fair share by one part in `SLACK`, or
+/// by one replica. Without it, changing one weight would also move replicas between other nodes,
+/// just because of rounding. In return, a node may be off by 5 %, though most are much closer.
 const SLACK: u32 = 20;
 
-/// The number of replicas of each node of a region. The index is the node's position among the
-/// members.
+/// The target replica counts of a region's nodes, indexed like the members.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaQuotas {
-    /// The fairest whole numbers.
+    /// The fair share of each node, as an integer.
     pub(crate) fair: Vec<u32>,
-    /// The fewest replicas that a node may have: its fair number less the tolerance.
+    /// The minimum for each node: its fair share minus the tolerance.
     pub(crate) least: Vec<u32>,
-    /// The most replicas that a node may have: its fair number plus the tolerance, but never more
-    /// replicas per weight than the peak of the fair numbers. So the region's peak is always the
-    /// optimum.
+    /// The maximum for each node: its fair share plus the tolerance, but never more replicas per
+    /// weight than the peak of the fair shares. The region's peak load is therefore always optimal.
     pub(crate) most: Vec<u32>,
 }
 
@@ -97,35 +97,35 @@ impl ReplicaQuotas {
         members: &[Member],
         bounds: &ZoneBounds,
         partitions: usize,
-        copies: usize,
+        replica_count: usize,
     ) -> ReplicaQuotas {
-        let mut deal = QuotaAllocator {
+        let mut allocator = QuotaAllocator {
             members,
             partitions,
             replicas: vec![0; members.len()],
             in_zone: vec![0; bounds.most.len()],
             dealt: 0,
         };
-        // First give each zone what it must hold, regardless of its load. Then give the rest to the
-        // least loaded nodes that may have more.
+        // First give each zone its minimum, regardless of its load. Then give the rest to the least
+        // loaded nodes that are below their limits.
         let floors: Vec<usize> = bounds.least.iter().map(|n| n * partitions).collect();
         let ceilings: Vec<usize> = bounds.most.iter().map(|n| n * partitions).collect();
-        while let Some(member) = deal.least_loaded(&floors) {
-            deal.give(member);
+        while let Some(member) = allocator.least_loaded(&floors) {
+            allocator.assign_replica(member);
         }
-        while deal.dealt < partitions * copies {
-            let member = deal
+        while allocator.dealt < partitions * replica_count {
+            let member = allocator
                 .least_loaded(&ceilings)
                 .expect("the zones' ceilings hold every copy");
-            deal.give(member);
+            allocator.assign_replica(member);
         }
 
-        let fair = deal.replicas;
+        let fair = allocator.replicas;
         let peak = fair
             .iter()
             .zip(members)
             .map(|(&replicas, member)| Ratio(replicas, member.weight))
-            .reduce(|a, b| if a.less(b) { b } else { a })
+            .reduce(|a, b| if a.is_less_than(b) { b } else { a })
             .expect("a region has nodes");
         let slack = |replicas: u32| (replicas / SLACK).max(1);
         let least = fair
@@ -136,7 +136,7 @@ impl ReplicaQuotas {
             .iter()
             .zip(members)
             .map(|(&replicas, member)| {
-                let within_peak = peak.of(member.weight).min(partitions as u64);
+                let within_peak = peak.replicas_for(member.weight).min(partitions as u64);
                 u64::from(replicas + slack(replicas)).min(within_peak) as u32
             })
             .collect();
@@ -149,17 +149,17 @@ impl ReplicaQuotas {
 struct Ratio(u32, u64);
 
 impl Ratio {
-    fn less(self, other: Ratio) -> bool {
+    fn is_less_than(self, other: Ratio) -> bool {
         u64::from(self.0) * other.1 < u64::from(other.0) * self.1
     }
 
     /// The most replicas that a node of this weight may have without exceeding the ratio.
-    fn of(self, weight: u64) -> u64 {
+    fn replicas_for(self, weight: u64) -> u64 {
         u64::from(self.0) * weight / self.1
     }
 }
 
-/// The numbers of replicas while they are being distributed.
+/// The state of the greedy allocation of replicas to nodes.
 struct QuotaAllocator<'a> {
     members: &'a [Member],
     partitions: usize,
@@ -169,26 +169,26 @@ struct QuotaAllocator<'a> {
 }
 
 impl QuotaAllocator<'_> {
-    /// Returns the node that would have the fewest replicas per weight after one more. Only nodes
-    /// count that may have one more while their zone stays within `limits`. Of equal nodes, the one
-    /// with the lowest id is returned.
+    /// Returns the node that would have the fewest replicas per weight after receiving one more,
+    /// among those that can take one without their zone exceeding `limits`. Ties go to the lowest
+    /// id.
     fn least_loaded(&self, limits: &[usize]) -> Option<usize> {
         let mut best: Option<(Ratio, usize)> = None;
-        for (at, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             if self.in_zone[member.zone] >= limits[member.zone]
-                || self.replicas[at] as usize >= self.partitions
+                || self.replicas[index] as usize >= self.partitions
             {
                 continue;
             }
-            let after = Ratio(self.replicas[at] + 1, member.weight);
-            if best.is_none_or(|(least, _)| after.less(least)) {
-                best = Some((after, at));
+            let after = Ratio(self.replicas[index] + 1, member.weight);
+            if best.is_none_or(|(least, _)| after.is_less_than(least)) {
+                best = Some((after, index));
             }
         }
-        best.map(|(_, at)| at)
+        best.map(|(_, index)| index)
     }
 
-    fn give(&mut self, member: usize) {
+    fn assign_replica(&mut self, member: usize) {
         self.replicas[member] += 1;
         self.in_zone[self.members[member].zone] += 1;
         self.dealt += 1;
@@ -211,18 +211,18 @@ mod tests {
             .collect()
     }
 
-    fn bounds(nodes_in_zones: &[usize], copies: usize) -> (Vec<usize>, Vec<usize>) {
+    fn bounds(nodes_in_zones: &[usize], replica_count: usize) -> (Vec<usize>, Vec<usize>) {
         let nodes: Vec<(u64, usize)> = nodes_in_zones
             .iter()
             .enumerate()
             .flat_map(|(zone, &nodes)| vec![(1, zone); nodes])
             .collect();
-        let bounds = ZoneBounds::of(&members(&nodes), copies);
+        let bounds = ZoneBounds::of(&members(&nodes), replica_count);
         (bounds.least, bounds.most)
     }
 
     #[test]
-    fn copies_are_spread_evenly_over_the_zones() {
+    fn replicas_are_spread_evenly_over_the_zones() {
         assert_eq!(bounds(&[3], 3), (vec![2], vec![3]));
         assert_eq!(bounds(&[3, 3], 3), (vec![1, 1], vec![2, 2]));
         assert_eq!(bounds(&[1, 5], 3), (vec![1, 1], vec![1, 2]));
@@ -232,10 +232,10 @@ mod tests {
         assert_eq!(bounds(&[2, 2, 2, 2], 5), (vec![1; 4], vec![2; 4]));
     }
 
-    fn fair(nodes: &[(u64, usize)], partitions: usize, copies: usize) -> Vec<u32> {
+    fn fair(nodes: &[(u64, usize)], partitions: usize, replica_count: usize) -> Vec<u32> {
         let members = members(nodes);
-        let bounds = ZoneBounds::of(&members, copies);
-        ReplicaQuotas::of(&members, &bounds, partitions, copies).fair
+        let bounds = ZoneBounds::of(&members, replica_count);
+        ReplicaQuotas::of(&members, &bounds, partitions, replica_count).fair
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
             fair(&[(1, 0), (10, 1), (30, 1), (20, 2), (20, 2)], 64, 3),
             [64, 16, 48, 32, 32]
         );
-        // More zones than replicas: the heavy zone stops at one copy of every partition.
+        // More zones than replicas: the heavy zone is capped at one replica of every partition.
         assert_eq!(
             fair(&[(90, 0), (90, 0), (10, 1), (10, 2), (10, 3)], 60, 2),
             [30, 30, 20, 20, 20]
@@ -264,8 +264,11 @@ mod tests {
         let members = members(&[(7, 0), (5, 0), (3, 1), (9, 1), (100, 2)]);
         let bounds = ZoneBounds::of(&members, 3);
         let shares = ReplicaQuotas::of(&members, &bounds, 256, 3);
-        for at in 0..members.len() {
-            assert!(shares.least[at] <= shares.fair[at] && shares.fair[at] <= shares.most[at]);
+        for index in 0..members.len() {
+            assert!(
+                shares.least[index] <= shares.fair[index]
+                    && shares.fair[index] <= shares.most[index]
+            );
         }
     }
 }

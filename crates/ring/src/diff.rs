@@ -47,15 +47,10 @@ pub fn diff(old: &Layout, new: &Layout) -> Result<Diff, LayoutError> {
             new_partitions: new.partitions(),
         });
     }
-    let replicas = |layout: &Layout, partition: Partition| -> BTreeSet<NodeId> {
-        let regions = layout.regions();
-        regions
-            .flat_map(|region| layout.replicas_of(partition, region).collect::<Vec<_>>())
-            .collect()
-    };
     let mut moves = Vec::new();
     for partition in (0..old.partitions()).map(Partition) {
-        let (before, after) = (replicas(old, partition), replicas(new, partition));
+        let before = replica_nodes(old, partition);
+        let after = replica_nodes(new, partition);
         if before != after {
             moves.push(PartitionMove {
                 partition,
@@ -65,4 +60,13 @@ pub fn diff(old: &Layout, new: &Layout) -> Result<Diff, LayoutError> {
         }
     }
     Ok(Diff { moves })
+}
+
+/// Returns the nodes in all regions that have a replica of `partition`.
+fn replica_nodes(layout: &Layout, partition: Partition) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    for region in layout.regions() {
+        nodes.extend(layout.replicas_of(partition, region));
+    }
+    nodes
 }

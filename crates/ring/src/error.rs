@@ -1,17 +1,17 @@
 use crate::ids::{ClusterId, NodeId, Partition};
 use thiserror::Error;
 
-/// Why a cluster's description, a layout or an identifier was rejected.
+/// An error from validating a cluster specification, a layout or an identifier.
 ///
-/// Every message names what is wrong, because the operator who wrote the file or typed the change
-/// sees it. When one of these errors is returned, nothing was created or changed.
+/// The messages are shown to operators, so each one names the invalid input. When one of these
+/// errors is returned, nothing was created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum LayoutError {
     /// An identifier is not a hexadecimal number of the right length.
     #[error("invalid {what} {text:?}: expected {digits} hexadecimal digits")]
     Id {
-        /// Which identifier was expected, with its article.
+        /// The kind of identifier that was expected.
         what: &'static str,
         /// The text that was found, shortened for printing.
         text: String,
@@ -56,10 +56,11 @@ pub enum LayoutError {
         /// Its number of machines.
         machines: usize,
     },
-    /// An alteration is for the keyspace of the cluster's own bucket.
+    /// An alteration targets the system keyspace `quorate.cluster`.
     #[error("system keyspace 'quorate.cluster' cannot be altered")]
     ClusterKeyspaceAltered,
-    /// An alteration gives a linearizable keyspace all regions.
+    /// An alteration would replicate a linearizable keyspace to all regions instead of listing
+    /// them.
     #[error("a linearizable keyspace requires an explicit region list")]
     LinearizableInAllRegions,
     /// More than [`ALTERED_KEYSPACES_MAX`](crate::ALTERED_KEYSPACES_MAX) keyspaces were altered.
@@ -96,10 +97,11 @@ pub enum LayoutError {
         /// The names of the two nodes.
         nodes: [String; 2],
     },
-    /// A text is empty, too long, or has characters that cannot be typed or printed safely.
+    /// A name or address is empty, too long, or has characters that cannot be typed or printed
+    /// safely.
     #[error("{what} {text:?}: {reason}")]
     Text {
-        /// Which text it is.
+        /// The name of the invalid field.
         what: &'static str,
         /// The text that was found, shortened for printing.
         text: String,
@@ -109,7 +111,7 @@ pub enum LayoutError {
     /// The layout's version is 0, or is the last one and has no successor.
     #[error("invalid layout version {0}: expected 1 to {max}", max = u64::MAX)]
     Version(u64),
-    /// The regions with replicas are not the regions with nodes.
+    /// The set of regions with replicas differs from the set of regions with nodes.
     #[error("region mismatch: replicas are assigned to {found:?}, but nodes are in {expected:?}")]
     ReplicaRegions {
         /// The regions that have nodes, sorted.
@@ -117,7 +119,7 @@ pub enum LayoutError {
         /// The regions that have replicas, sorted.
         found: Vec<String>,
     },
-    /// The number of partitions for which a region has replicas is not the layout's.
+    /// A region's number of replica lists differs from the layout's partition count.
     #[error("region {region:?} has replicas for {found} partitions, expected {expected}")]
     ReplicaLists {
         /// The region.
@@ -191,7 +193,7 @@ pub enum LayoutError {
     },
 }
 
-/// The beginning of a text from outside, short enough for a message or a log line.
+/// Truncates untrusted input for use in an error message or a log line.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(64).collect()
 }

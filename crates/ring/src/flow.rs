@@ -1,4 +1,4 @@
-//! Minimum-cost maximum flow in a small network of whole numbers.
+//! Minimum-cost maximum flow in a small network with integer capacities.
 //!
 //! This is the primal-dual method. It repeats two steps until the sink cannot be reached. First it
 //! finds shortest paths under the remaining costs (Dijkstra over reduced costs, after Edmonds and
@@ -20,7 +20,7 @@ pub(crate) struct Network {
 
 struct Arc {
     to: usize,
-    /// How much can still flow. For a reverse arc this is the present flow of its partner.
+    /// The residual capacity. For a reverse arc, this is the current flow of its forward arc.
     room: u32,
     cost: i64,
 }
@@ -37,9 +37,9 @@ impl Network {
 
     /// Adds an arc and returns its index. `cost` is per unit. It must not be negative, because
     /// potentials start at zero.
-    pub(crate) fn arc(&mut self, from: usize, to: usize, capacity: u32, cost: i64) -> usize {
+    pub(crate) fn add_arc(&mut self, from: usize, to: usize, capacity: u32, cost: i64) -> usize {
         assert!(cost >= 0, "edge cost must not be negative");
-        let name = self.arcs.len();
+        let index = self.arcs.len();
         self.arcs.push(Arc {
             to,
             room: capacity,
@@ -50,9 +50,9 @@ impl Network {
             room: 0,
             cost: -cost,
         });
-        self.leaving[from].push(name);
-        self.leaving[to].push(name + 1);
-        name
+        self.leaving[from].push(index);
+        self.leaving[to].push(index + 1);
+        index
     }
 
     /// The flow along an arc.
@@ -60,11 +60,11 @@ impl Network {
         self.arcs[arc ^ 1].room
     }
 
-    /// Sends as much as possible from `source` to `sink`, at the lowest cost. Returns the amount.
+    /// Sends the maximum flow from `source` to `sink` at minimum cost. Returns the amount.
     pub(crate) fn run(&mut self, source: usize, sink: usize) -> u64 {
         let mut potential = vec![0; self.leaving.len()];
         let mut sent = 0;
-        while self.raise(source, sink, &mut potential) {
+        while self.update_potentials(source, sink, &mut potential) {
             while let Some(level) = self.levels(source, sink, &potential) {
                 let mut tried = vec![0; self.leaving.len()];
                 loop {
@@ -79,16 +79,16 @@ impl Network {
         sent
     }
 
-    /// The reduced cost of an arc under the potentials. It is never negative where there is room,
-    /// and 0 along shortest paths.
-    fn reduced(&self, arc: usize, potential: &[i64]) -> i64 {
+    /// The reduced cost of an arc under the potentials. It is non-negative for every arc with
+    /// residual capacity, and 0 along shortest paths.
+    fn reduced_cost(&self, arc: usize, potential: &[i64]) -> i64 {
         let from = self.arcs[arc ^ 1].to;
         self.arcs[arc].cost + potential[from] - potential[self.arcs[arc].to]
     }
 
     /// Raises the potentials by the distances from the source. Returns whether the sink can be
     /// reached.
-    fn raise(&self, source: usize, sink: usize, potential: &mut [i64]) -> bool {
+    fn update_potentials(&self, source: usize, sink: usize, potential: &mut [i64]) -> bool {
         let mut distance = vec![UNREACHED; self.leaving.len()];
         distance[source] = 0;
         let mut queue = BinaryHeap::from([Reverse((0, source))]);
@@ -101,7 +101,7 @@ impl Network {
                     continue;
                 }
                 let to = self.arcs[arc].to;
-                let through = so_far + self.reduced(arc, potential);
+                let through = so_far + self.reduced_cost(arc, potential);
                 if through < distance[to] {
                     distance[to] = through;
                     queue.push(Reverse((through, to)));
@@ -112,16 +112,16 @@ impl Network {
         if limit == UNREACHED {
             return false;
         }
-        // Use at most the sink's distance. Vertices beyond it, or unreachable, then keep reduced
-        // costs that are not negative.
+        // Cap the increase at the sink's distance, so that reduced costs stay non-negative for
+        // vertices that are farther away or unreachable.
         for (potential, distance) in potential.iter_mut().zip(distance) {
             *potential += distance.min(limit);
         }
         true
     }
 
-    /// The number of arcs from the source along shortest paths, or `None` if no such path reaches
-    /// the sink.
+    /// Builds Dinic's level graph: each vertex's number of arcs from the source along shortest
+    /// paths. Returns `None` if no such path reaches the sink.
     fn levels(&self, source: usize, sink: usize, potential: &[i64]) -> Option<Vec<u32>> {
         let mut level = vec![u32::MAX; self.leaving.len()];
         level[source] = 0;
@@ -131,7 +131,7 @@ impl Network {
                 let to = self.arcs[arc].to;
                 if self.arcs[arc].room > 0
                     && level[to] == u32::MAX
-                    && self.reduced(arc, potential) == 0
+                    && self.reduced_cost(arc, potential) == 0
                 {
                     level[to] = level[vertex] + 1;
                     queue.push_back(to);
@@ -148,22 +148,22 @@ impl Network {
         &mut self,
         vertex: usize,
         sink: usize,
-        room: u32,
+        limit: u32,
         potential: &[i64],
         level: &[u32],
         tried: &mut [usize],
     ) -> u32 {
         if vertex == sink {
-            return room;
+            return limit;
         }
         while let Some(&arc) = self.leaving[vertex].get(tried[vertex]) {
             let to = self.arcs[arc].to;
             if self.arcs[arc].room > 0
                 && level[to] == level[vertex] + 1
-                && self.reduced(arc, potential) == 0
+                && self.reduced_cost(arc, potential) == 0
             {
-                let room = room.min(self.arcs[arc].room);
-                let sent = self.push(to, sink, room, potential, level, tried);
+                let limit = limit.min(self.arcs[arc].room);
+                let sent = self.push(to, sink, limit, potential, level, tried);
                 if sent > 0 {
                     self.arcs[arc].room -= sent;
                     self.arcs[arc ^ 1].room += sent;
@@ -185,11 +185,11 @@ mod tests {
         // Part of the flow along the cheap path 0-1-2-3 must be undone before the second unit can
         // arrive.
         let mut network = Network::new(4);
-        let ab = network.arc(0, 1, 1, 0);
-        let ac = network.arc(0, 2, 1, 5);
-        let bc = network.arc(1, 2, 1, 0);
-        let bd = network.arc(1, 3, 1, 7);
-        let cd = network.arc(2, 3, 1, 0);
+        let ab = network.add_arc(0, 1, 1, 0);
+        let ac = network.add_arc(0, 2, 1, 5);
+        let bc = network.add_arc(1, 2, 1, 0);
+        let bd = network.add_arc(1, 3, 1, 7);
+        let cd = network.add_arc(2, 3, 1, 0);
         assert_eq!(network.run(0, 3), 2);
         let flows: Vec<u32> = [ab, ac, bc, bd, cd]
             .into_iter()
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn nothing_flows_to_an_unreachable_sink() {
         let mut network = Network::new(3);
-        network.arc(0, 1, 4, 0);
+        network.add_arc(0, 1, 4, 0);
         assert_eq!(network.run(0, 2), 0);
     }
 }

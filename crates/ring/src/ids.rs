@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
-/// A physical node, for as long as its data exists. A replacement node has a new id.
+/// Identifies a physical node for as long as its data exists. A replacement node has a new id.
 ///
 /// Written as 16 lower-case hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// A cluster. The id is drawn at random when the cluster is created, so that two clusters never
-/// accept each other's messages.
+/// Identifies a cluster. The id is chosen at random when the cluster is created, so that two
+/// clusters never accept each other's messages.
 ///
 /// Written as 32 lower-case hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,22 +63,22 @@ macro_rules! hex_id {
         impl FromStr for $name {
             type Err = LayoutError;
 
-            /// Accepts exactly what `Display` writes. Capitals, signs and other lengths are
-            /// rejected, so that an identifier has only one spelling.
+            /// Accepts exactly what `Display` writes. Upper-case digits, signs and other lengths
+            /// are rejected, so that an identifier has a single canonical form.
             fn from_str(text: &str) -> Result<Self, LayoutError> {
-                let one_spelling = text.len() == Self::DIGITS
+                let is_canonical = text.len() == Self::DIGITS
                     && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-                let rejected = || LayoutError::Id {
+                let invalid = || LayoutError::Id {
                     what: $what,
                     text: excerpt(text),
                     digits: Self::DIGITS,
                 };
-                if !one_spelling {
-                    return Err(rejected());
+                if !is_canonical {
+                    return Err(invalid());
                 }
                 <$bits>::from_str_radix(text, 16)
                     .map($name)
-                    .map_err(|_| rejected())
+                    .map_err(|_| invalid())
             }
         }
 
@@ -117,10 +117,10 @@ macro_rules! hex_id {
                     // Formats without a byte string type pass the bytes one by one.
                     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<$name, A::Error> {
                         let mut bytes = [0; <$bits>::BITS as usize / 8];
-                        for (at, byte) in bytes.iter_mut().enumerate() {
+                        for (index, byte) in bytes.iter_mut().enumerate() {
                             *byte = seq
                                 .next_element()?
-                                .ok_or_else(|| de::Error::invalid_length(at, &self))?;
+                                .ok_or_else(|| de::Error::invalid_length(index, &self))?;
                         }
                         Ok($name(<$bits>::from_be_bytes(bytes)))
                     }
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_fixed_width_and_has_one_spelling() {
+    fn text_is_fixed_width_and_canonical() {
         assert_eq!(NodeId(0xab).to_string(), "00000000000000ab");
         assert_eq!(
             format!("{:?}", ClusterId(0xab)),

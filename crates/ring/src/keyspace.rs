@@ -7,16 +7,17 @@ use serde::{Deserialize, Serialize};
 /// anyone wants. The bound also keeps a malicious layout from requesting millions of replicas.
 pub const MAX_REPLICATION_FACTOR: u8 = 32;
 
-/// The name of the keyspace of buckets that no client has created.
+/// The name of the keyspace of implicitly created buckets.
 pub const DEFAULT_KEYSPACE_NAME: &str = "default";
 
 /// The name of the keyspace of the cluster's own bucket.
 pub const CLUSTER_KEYSPACE_NAME: &str = "quorate.cluster";
 
-/// The prefix of the names of sets that no client has named.
+/// The name prefix of keyspaces that no client has named.
 const UNNAMED_PREFIX: &str = "auto-";
 
-/// Whether a client has chosen this name of a keyspace, or may choose it.
+/// Whether this is a keyspace name that clients may choose, as opposed to a reserved or generated
+/// one.
 #[must_use]
 pub fn is_user_keyspace_name(name: &str) -> bool {
     name != DEFAULT_KEYSPACE_NAME
@@ -25,13 +26,15 @@ pub fn is_user_keyspace_name(name: &str) -> bool {
 }
 
 /// The identity of a keyspace: a group of buckets that have the same replicas, like a keyspace
-/// in Cassandra. It has the *initial* `n` and regions. [`Layout::replication`] gives the present
-/// ones.
+/// in Cassandra. It holds the *initial* `n` and regions. [`Layout::replication`] returns the
+/// current ones.
 ///
-/// Buckets of one set share clocks, Merkle trees and tombstones. Buckets of different sets share
-/// none of them. Otherwise a replica's clock would have gaps for data that was never sent to it.
+/// Buckets in one keyspace share dot clocks, Merkle trees and tombstones. Different keyspaces share
+/// none of them, because a replica's clock would otherwise have gaps for data that was never sent
+/// to it.
 ///
-/// [`Keyspace::new`] and [`Keyspace::named`] validate a set, also when one is deserialised.
+/// [`Keyspace::new`] and [`Keyspace::named`] validate a keyspace, and deserialisation calls them
+/// too.
 ///
 /// [`Layout::replication`]: crate::Layout::replication
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -42,12 +45,13 @@ pub struct Keyspace {
     pub n: u8,
     /// The initial regions: sorted, distinct, at least one. `None` means every region.
     pub regions: Option<Vec<String>>,
-    /// Whether its buckets are linearizable. Such a set has the same nodes as the ordinary set with
-    /// the same `n` and regions, but its own vnodes.
+    /// Whether its buckets are linearizable. Such a keyspace has the same nodes as the ordinary
+    /// keyspace with the same `n` and regions, but its own vnodes.
     pub is_linearizable: bool,
-    /// The name that a client has given it.
+    /// The name that a client chose, if any.
     pub name: Option<String>,
-    /// Distinguishes it from since-altered keyspaces with the same initial properties.
+    /// Distinguishes this keyspace from others that had the same initial properties but were
+    /// altered since.
     pub salt: u16,
 }
 
@@ -66,9 +70,10 @@ struct RawKeyspace {
 }
 
 impl Keyspace {
-    /// A set of `n` copies in each of `regions`, which may be in any order and contain duplicates.
+    /// Creates a keyspace with `n` replicas in each of `regions`, which may be in any order and
+    /// contain duplicates.
     ///
-    /// A region need not exist. It holds no copies until a layout has nodes there.
+    /// A region need not exist. It holds no replicas until a layout has nodes there.
     ///
     /// # Errors
     ///
@@ -85,7 +90,8 @@ impl Keyspace {
         })
     }
 
-    /// The set of the cluster's own bucket: `n` copies in every region. It is never altered.
+    /// Returns the system keyspace of the cluster's own bucket, with `n` replicas in every region.
+    /// It is never altered.
     ///
     /// # Errors
     ///
@@ -94,13 +100,13 @@ impl Keyspace {
         Keyspace::new(n, None)?.named(Some(CLUSTER_KEYSPACE_NAME))
     }
 
-    /// Whether this is the set of the cluster's own bucket.
+    /// Whether this is the system keyspace of the cluster's own bucket.
     #[must_use]
-    pub fn is_of_cluster(&self) -> bool {
+    pub fn is_system_keyspace(&self) -> bool {
         self.name.as_deref() == Some(CLUSTER_KEYSPACE_NAME)
     }
 
-    /// The set with the same properties and this name.
+    /// Returns a keyspace with the same properties and this name.
     ///
     /// # Errors
     ///
@@ -108,8 +114,10 @@ impl Keyspace {
     pub fn named(mut self, name: Option<&str>) -> Result<Keyspace, LayoutError> {
         if let Some(name) = name {
             spec::check_name("keyspace", name)?;
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-            if name.starts_with('-') || !name.chars().all(is_allowed) {
+            let has_valid_chars = name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+            if name.starts_with('-') || !has_valid_chars {
                 return Err(LayoutError::Text {
                     what: "keyspace",
                     text: name.to_owned(),
@@ -122,8 +130,8 @@ impl Keyspace {
         Ok(self)
     }
 
-    /// The name by which operators know the set: the given one, `default`, or `auto-` and the first
-    /// digits of its id. `default_n` is the initial `n` of the set `default`.
+    /// Returns the user-facing name: the chosen name, `default`, or `auto-` followed by the first
+    /// digits of the id. `default_n` is the initial `n` of the `default` keyspace.
     #[must_use]
     pub fn display_name(&self, default_n: u8) -> String {
         if let Some(name) = &self.name {
@@ -135,13 +143,14 @@ impl Keyspace {
         }
     }
 
-    /// The set's id: the first 8 bytes, big endian, of the blake3 hash of its canonical encoding.
+    /// Returns the keyspace id: the first 8 bytes, big-endian, of the BLAKE3 hash of the canonical
+    /// encoding.
     ///
-    /// The id is part of stored keys and of messages, so it never changes for a given set. The
-    /// encoding is the text `quorate keyspace 1`, then `n`, and then 0 if the set has all
-    /// regions. Otherwise, 1 follows, and each region as its length (one byte) and text. A
-    /// linearizable set has another 0. If the set has a name or a salt, 255 follows, the salt (two
-    /// bytes, big endian), and the name.
+    /// The id is part of stored keys and of messages, so it must never change for a given keyspace.
+    /// The encoding is the string `quorate replica set 1`, then `n`, and then 0 if the keyspace
+    /// covers all regions. Otherwise, 1 follows, and each region as its length (one byte) and name.
+    /// A linearizable keyspace appends another 0. A keyspace with a name or a salt appends 255, the
+    /// salt (two bytes, big-endian), and the name.
     pub fn id(&self) -> KeyspaceId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"quorate replica set 1");
@@ -166,7 +175,7 @@ impl Keyspace {
     }
 }
 
-/// Sorts the regions of a set, and removes duplicates.
+/// Validates and sorts a keyspace's regions, and removes duplicates.
 pub(crate) fn checked_regions(
     regions: Option<Vec<String>>,
 ) -> Result<Option<Vec<String>>, LayoutError> {
@@ -187,23 +196,23 @@ pub(crate) fn checked_regions(
 impl TryFrom<RawKeyspace> for Keyspace {
     type Error = LayoutError;
 
-    fn try_from(form: RawKeyspace) -> Result<Keyspace, LayoutError> {
+    fn try_from(raw: RawKeyspace) -> Result<Keyspace, LayoutError> {
         Ok(Keyspace {
-            is_linearizable: form.is_linearizable,
-            salt: form.salt,
-            ..Keyspace::new(form.n, form.regions)?.named(form.name.as_deref())?
+            is_linearizable: raw.is_linearizable,
+            salt: raw.salt,
+            ..Keyspace::new(raw.n, raw.regions)?.named(raw.name.as_deref())?
         })
     }
 }
 
 impl From<Keyspace> for RawKeyspace {
-    fn from(set: Keyspace) -> RawKeyspace {
+    fn from(keyspace: Keyspace) -> RawKeyspace {
         RawKeyspace {
-            n: set.n,
-            regions: set.regions,
-            is_linearizable: set.is_linearizable,
-            name: set.name,
-            salt: set.salt,
+            n: keyspace.n,
+            regions: keyspace.regions,
+            is_linearizable: keyspace.is_linearizable,
+            name: keyspace.name,
+            salt: keyspace.salt,
         }
     }
 }
@@ -217,10 +226,10 @@ mod tests {
     }
 
     #[test]
-    fn equal_sets_have_one_form_and_one_id() {
-        let set = Keyspace::new(3, regions(&["us", "eu", "us"])).unwrap();
-        assert_eq!(set.regions, regions(&["eu", "us"]));
-        assert_eq!(set, Keyspace::new(3, regions(&["eu", "us"])).unwrap());
+    fn equal_keyspaces_have_one_canonical_form() {
+        let keyspace = Keyspace::new(3, regions(&["us", "eu", "us"])).unwrap();
+        assert_eq!(keyspace.regions, regions(&["eu", "us"]));
+        assert_eq!(keyspace, Keyspace::new(3, regions(&["eu", "us"])).unwrap());
     }
 
     #[test]
@@ -233,20 +242,20 @@ mod tests {
     }
 
     #[test]
-    fn a_linearizable_set_has_its_own_id() {
+    fn a_linearizable_keyspace_has_its_own_id() {
         let ordinary = Keyspace::new(3, regions(&["eu", "us"])).unwrap();
-        let set = Keyspace {
+        let keyspace = Keyspace {
             is_linearizable: true,
             ..ordinary.clone()
         };
-        assert_eq!(set.id().to_string(), "a59fa9fd287f1cdd");
-        assert_ne!(set.id(), ordinary.id());
-        let json = serde_json::to_string(&set).unwrap();
-        assert_eq!(serde_json::from_str::<Keyspace>(&json).unwrap(), set);
+        assert_eq!(keyspace.id().to_string(), "a59fa9fd287f1cdd");
+        assert_ne!(keyspace.id(), ordinary.id());
+        let json = serde_json::to_string(&keyspace).unwrap();
+        assert_eq!(serde_json::from_str::<Keyspace>(&json).unwrap(), keyspace);
     }
 
     #[test]
-    fn impossible_sets_are_rejected() {
+    fn invalid_keyspaces_are_rejected() {
         assert_eq!(
             Keyspace::new(0, None),
             Err(LayoutError::ReplicationFactor(0))
@@ -261,7 +270,7 @@ mod tests {
             Err(LayoutError::Text { what: "region", .. })
         ));
         assert!(serde_json::from_str::<Keyspace>(r#"{"n":0,"regions":null}"#).is_err());
-        let set: Keyspace = serde_json::from_str(r#"{"n":2,"regions":["b","a"]}"#).unwrap();
-        assert_eq!(set.regions, regions(&["a", "b"]));
+        let keyspace: Keyspace = serde_json::from_str(r#"{"n":2,"regions":["b","a"]}"#).unwrap();
+        assert_eq!(keyspace.regions, regions(&["a", "b"]));
     }
 }

@@ -44,11 +44,11 @@ pub struct Layout {
 /// A node's load in a layout, summed over all partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
-    /// Partitions of which the node has a replica. This is what a bucket stores on it that has as
-    /// many copies as the lists of its region.
+    /// The number of partitions that the node replicates. It stores these for a bucket whose
+    /// replication factor equals the list length in its region.
     pub replicas: u32,
-    /// Partitions in whose list the node is the first of its region. This is what a bucket with one
-    /// copy stores on it.
+    /// The number of partitions for which the node is first in its region's list. It stores these
+    /// for a bucket with replication factor 1.
     pub firsts: u32,
 }
 
@@ -78,15 +78,15 @@ impl Layout {
         Ok(unassigned.assign_replicas(None))
     }
 
-    /// Creates the next layout, for a cluster that consists of `nodes`. The version is one higher.
-    /// Everything else stays.
+    /// Creates the next layout, for a cluster that consists of `nodes`. The version is incremented,
+    /// and all other settings are unchanged.
     ///
     /// The next layout moves the fewest replicas that give every node its share. A node's share is
     /// what a first layout of these nodes would give it. A node may differ from its share by one
     /// replica or by 5 %, whichever is more. The region's highest number of replicas per weight is
     /// still as low as possible. Nodes that keep a replica keep their order in its list, except
-    /// where the zones would no longer take turns. Lists that grow beyond the default `n` may need
-    /// a few more moves, because they are first balanced at their old length.
+    /// where the zones would no longer be interleaved. Lists that grow beyond the default `n` may
+    /// need a few more moves, because they are first balanced at their old length.
     ///
     /// # Errors
     ///
@@ -98,9 +98,10 @@ impl Layout {
 
     /// Like [`Layout::next`], and also changes the replication of keyspaces.
     ///
-    /// The lists of a region are as long as the greatest `n` of its altered sets, and at least as
-    /// long as [`Layout::replicas`]. So the copies of an altered set are balanced, and spread over
-    /// the zones. Lists grow and shrink at their ends, which sets with fewer copies do not use.
+    /// The lists of a region are as long as the greatest `n` of its altered keyspaces, and at least
+    /// as long as [`Layout::replicas`], so that the replicas of an altered keyspace are balanced
+    /// and spread over the zones. Lists grow and shrink at their ends, which keyspaces with fewer
+    /// replicas do not use.
     ///
     /// # Errors
     ///
@@ -121,7 +122,7 @@ impl Layout {
         Ok(unassigned.assign_replicas(Some(self)))
     }
 
-    /// Creates the next layout, with the same nodes and replicas at another level.
+    /// Creates the next layout, with the same nodes and replicas but another feature level.
     ///
     /// # Errors
     ///
@@ -139,17 +140,25 @@ impl Layout {
         next.ok_or(LayoutError::Version(self.version))
     }
 
-    /// Assigns every region's replicas, and computes the digest. All other fields are valid.
+    /// Assigns every region's replicas and computes the digest. All other fields must already be
+    /// valid.
     fn assign_replicas(mut self, previous: Option<&Layout>) -> Layout {
         let mut rings = Vec::new();
         for (region, machines) in machines::by_region(&self.nodes) {
             let replicas = usize::from(self.replicas.max(self.table.n_max_in(region)));
-            let before = previous.and_then(|layout| Some((layout, layout.ring(region)?)));
-            let mut before: Vec<Vec<NodeId>> = before.map_or_else(Vec::new, |(layout, ring)| {
-                let id = |&at: &u16| layout.nodes[usize::from(at)].id;
-                let kept = |list: &[u16]| list.iter().take(replicas).map(id).collect();
-                ring.lists().map(kept).collect()
-            });
+            let mut before: Vec<Vec<NodeId>> = Vec::new();
+            if let Some(layout) = previous
+                && let Some(ring) = layout.ring(region)
+            {
+                for list in ring.lists() {
+                    before.push(
+                        list.iter()
+                            .take(replicas)
+                            .map(|&index| layout.node_id(index))
+                            .collect(),
+                    );
+                }
+            }
             let partitions = usize::from(self.partitions);
             self.rebalance_before_growth(&machines, replicas, &mut before);
             let lists = machines::assign(&self.nodes, &machines, partitions, replicas, &before);
@@ -159,9 +168,9 @@ impl Layout {
         self.with_digest()
     }
 
-    /// Rebalances the previous `lists` of a region, if they are about to grow to `replicas`. Lists
-    /// grow at their ends, so joining nodes would otherwise get nothing of the sets with fewer
-    /// copies (rule A5). Growth up to the default `n` needs no such step.
+    /// Rebalances the previous `lists` of a region if they are about to grow to `replicas`. Lists
+    /// grow at their ends, so joining nodes would otherwise get no data from keyspaces with fewer
+    /// replicas (rule A5). Growth up to the default `n` needs no such step.
     fn rebalance_before_growth(
         &self,
         machines: &Machines,
@@ -175,16 +184,18 @@ impl Layout {
         }
         let balanced = machines::assign(&self.nodes, machines, lists.len(), length, lists);
         for (list, balanced) in lists.iter_mut().zip(balanced) {
-            let id = |at: u16| self.nodes[usize::from(at)].id;
-            let balanced = Vec::from_iter(balanced.into_iter().map(id));
-            // A displaced node goes to the end of the list, where it needs no new copy.
+            let balanced: Vec<_> = balanced
+                .into_iter()
+                .map(|index| self.node_id(index))
+                .collect();
+            // A displaced node moves to the end of the list, which requires no data transfer.
             list.retain(|node| !balanced.contains(node));
             list.splice(..0, balanced);
             list.truncate(replicas);
         }
     }
 
-    /// Sets the level, and with it the digest.
+    /// Sets the feature level and recomputes the digest.
     fn with_level(mut self, level: u32) -> Layout {
         self.level = level;
         self.with_digest()
@@ -211,8 +222,8 @@ impl Layout {
         self.partitions
     }
 
-    /// Whether the layout has this partition. Check this before using a partition that came from
-    /// outside.
+    /// Whether the layout has this partition. Check this before using a partition from untrusted
+    /// input.
     pub fn contains(&self, partition: Partition) -> bool {
         partition.0 < self.partitions
     }
@@ -230,12 +241,12 @@ impl Layout {
 
     /// The node with this id, if the layout has it.
     pub fn node(&self, id: NodeId) -> Option<&NodeSpec> {
-        let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
-        Some(&self.nodes[at])
+        let index = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
+        Some(&self.nodes[index])
     }
 
-    /// The node of this name, if the layout has it. The search looks at every node. It is meant for
-    /// commands, not for requests.
+    /// The node with this name, if the layout has it. This is a linear search, intended for
+    /// administrative commands rather than the request path.
     pub fn node_by_name(&self, name: &str) -> Option<&NodeSpec> {
         self.nodes.iter().find(|node| node.name == name)
     }
@@ -245,7 +256,8 @@ impl Layout {
         self.rings.iter().map(|ring| ring.region.as_str())
     }
 
-    /// The number of machines in a region. A partition has at most as many copies there.
+    /// The number of machines in a region, which bounds the number of replicas of a partition
+    /// there.
     pub fn machines(&self, region: &str) -> usize {
         self.ring(region).map_or(0, |ring| ring.machines)
     }
@@ -258,7 +270,7 @@ impl Layout {
     pub fn replicas_of(&self, partition: Partition, region: &str) -> impl Iterator<Item = NodeId> {
         let ring = self.ring(region);
         let list = ring.map_or(&[][..], |ring| ring.list(self.index(partition)));
-        list.iter().map(|&at| self.nodes[usize::from(at)].id)
+        list.iter().map(|&index| self.node_id(index))
     }
 
     /// The partition of a key: the top bits of `blake3(length of bucket, bucket, key)`, with the
@@ -278,24 +290,24 @@ impl Layout {
         for ring in self.rings.iter() {
             for list in ring.lists() {
                 loads[usize::from(list[0])].firsts += 1;
-                for &at in list {
-                    loads[usize::from(at)].replicas += 1;
+                for &index in list {
+                    loads[usize::from(index)].replicas += 1;
                 }
             }
         }
         self.nodes.iter().map(|node| node.id).zip(loads).collect()
     }
 
-    /// A blake3 hash of all that the layout contains. Two layouts have the same digest if and only
-    /// if they are equal, on every machine and in every version that can read their level. A later
-    /// version hashes its new fields only if they are used.
+    /// A BLAKE3 hash of the layout's entire contents. Two layouts have the same digest if and only
+    /// if they are equal, on every machine and in every version that supports their feature level.
+    /// A later version hashes its new fields only if they are used.
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
 
     fn with_digest(mut self) -> Layout {
         let mut hasher = blake3::Hasher::new();
-        let text = |hasher: &mut blake3::Hasher, text: &str| {
+        let hash_text = |hasher: &mut blake3::Hasher, text: &str| {
             hasher.update(&(text.len() as u64).to_be_bytes());
             hasher.update(text.as_bytes());
         };
@@ -308,34 +320,34 @@ impl Layout {
         hasher.update(&(self.nodes.len() as u64).to_be_bytes());
         for node in self.nodes.iter() {
             hasher.update(&node.id.0.to_be_bytes());
-            text(&mut hasher, &node.name);
-            text(&mut hasher, &node.region);
-            text(&mut hasher, &node.zone);
+            hash_text(&mut hasher, &node.name);
+            hash_text(&mut hasher, &node.region);
+            hash_text(&mut hasher, &node.zone);
             hasher.update(&node.weight.to_be_bytes());
-            text(&mut hasher, &node.quic);
-            text(&mut hasher, &node.http);
-            text(&mut hasher, node.machine.as_deref().unwrap_or_default());
+            hash_text(&mut hasher, &node.quic);
+            hash_text(&mut hasher, &node.http);
+            hash_text(&mut hasher, node.machine.as_deref().unwrap_or_default());
         }
         // The regions and the lengths of their lists follow from the nodes.
         for ring in self.rings.iter() {
-            for &at in ring.lists().flatten() {
-                hasher.update(&self.nodes[usize::from(at)].id.0.to_be_bytes());
+            for &index in ring.lists().flatten() {
+                hasher.update(&self.node_id(index).0.to_be_bytes());
             }
         }
         if self.table.regions.len() > 1 {
             for region in &self.table.regions {
-                text(&mut hasher, region);
+                hash_text(&mut hasher, region);
             }
         }
-        for (set, row) in &self.table.rows {
+        for (keyspace, row) in &self.table.rows {
             let regions = row.regions.as_deref().unwrap_or_default();
-            hasher.update(&set.0.to_be_bytes());
+            hasher.update(&keyspace.0.to_be_bytes());
             hasher.update(&[row.n, u8::from(row.regions.is_some())]);
             hasher.update(&(regions.len() as u64).to_be_bytes());
             for region in regions {
-                text(&mut hasher, region);
+                hash_text(&mut hasher, region);
             }
-            text(&mut hasher, row.home.as_deref().unwrap_or_default());
+            hash_text(&mut hasher, row.home.as_deref().unwrap_or_default());
         }
         self.digest = *hasher.finalize().as_bytes();
         self
@@ -350,13 +362,20 @@ impl Layout {
     }
 
     pub(crate) fn ring(&self, region: &str) -> Option<&Ring> {
-        let by_name = |ring: &Ring| ring.region.as_str().cmp(region);
-        let at = self.rings.binary_search_by(by_name).ok()?;
-        Some(&self.rings[at])
+        let index = self
+            .rings
+            .binary_search_by(|ring| ring.region.as_str().cmp(region))
+            .ok()?;
+        Some(&self.rings[index])
     }
 
-    /// A partition as an index. It must be valid: a partition from outside is checked where it
-    /// comes in.
+    /// Returns the id of the node at this index of [`Layout::nodes`].
+    pub(crate) fn node_id(&self, index: u16) -> NodeId {
+        self.nodes[usize::from(index)].id
+    }
+
+    /// Converts a partition to an index. Panics if it is out of range, because untrusted partitions
+    /// are validated on input.
     pub(crate) fn index(&self, partition: Partition) -> usize {
         assert!(
             self.contains(partition),
@@ -370,39 +389,39 @@ impl Layout {
 impl TryFrom<RawLayout> for Layout {
     type Error = LayoutError;
 
-    fn try_from(form: RawLayout) -> Result<Layout, LayoutError> {
-        if form.version == 0 {
+    fn try_from(raw: RawLayout) -> Result<Layout, LayoutError> {
+        if raw.version == 0 {
             return Err(LayoutError::Version(0));
         }
-        if !form.partitions.is_power_of_two() {
-            return Err(LayoutError::Partitions(form.partitions));
+        if !raw.partitions.is_power_of_two() {
+            return Err(LayoutError::Partitions(raw.partitions));
         }
-        let partitions = usize::from(form.partitions);
-        let nodes = spec::sorted(form.nodes)?;
+        let partitions = usize::from(raw.partitions);
+        let nodes = spec::sort_by_id(raw.nodes)?;
         let regions = machines::by_region(&nodes);
-        if !regions.keys().eq(form.replica_lists.keys()) {
+        if !regions.keys().eq(raw.replica_lists.keys()) {
             return Err(LayoutError::ReplicaRegions {
                 expected: regions.keys().map(|name| name.to_string()).collect(),
-                found: form.replica_lists.into_keys().collect(),
+                found: raw.replica_lists.into_keys().collect(),
             });
         }
         let mut rings = Vec::with_capacity(regions.len());
-        for ((region, machines), lists) in regions.iter().zip(form.replica_lists.values()) {
+        for ((region, machines), lists) in regions.iter().zip(raw.replica_lists.values()) {
             let lists = checked_lists(region, &nodes, partitions, lists)?;
             rings.push(Ring::new(region, machines, &lists));
         }
         let table = ReplicationTable {
-            regions: form.regions_by_age,
-            rows: form.altered_keyspaces,
+            regions: raw.regions_by_age,
+            rows: raw.altered_keyspaces,
         };
         let layout = Layout {
             digest: [0; 32],
             table: Arc::new(table.checked()?.for_nodes(&nodes)),
-            version: form.version,
-            level: form.level,
-            cluster: form.cluster,
-            partitions: form.partitions,
-            replicas: form.replicas,
+            version: raw.version,
+            level: raw.level,
+            cluster: raw.cluster,
+            partitions: raw.partitions,
+            replicas: raw.replicas,
             nodes: nodes.into(),
             rings: rings.into(),
         };
@@ -410,7 +429,7 @@ impl TryFrom<RawLayout> for Layout {
     }
 }
 
-/// Returns one region's lists as positions among the nodes, or an error if they are invalid.
+/// Validates one region's lists, and converts their node ids to indexes into `nodes`.
 fn checked_lists(
     region: &str,
     nodes: &[NodeSpec],
@@ -425,68 +444,71 @@ fn checked_lists(
         });
     }
     // All lists of a region have the same length, and none is empty.
-    let copies = lists.first().map_or(0, Vec::len).max(1);
+    let replica_count = lists.first().map_or(0, Vec::len).max(1);
     (0..)
         .map(Partition)
         .zip(lists)
-        .map(|(partition, list)| checked_list(region, nodes, copies, partition, list))
+        .map(|(partition, list)| checked_list(region, nodes, replica_count, partition, list))
         .collect()
 }
 
 fn checked_list(
     region: &str,
     nodes: &[NodeSpec],
-    copies: usize,
+    replica_count: usize,
     partition: Partition,
     list: &[NodeId],
 ) -> Result<Vec<u16>, LayoutError> {
     let region = region.to_owned();
-    if list.len() != copies {
+    if list.len() != replica_count {
         return Err(LayoutError::ReplicaCount {
             region,
             partition,
-            expected: copies,
+            expected: replica_count,
             found: list.len(),
         });
     }
-    let mut replicas = Vec::with_capacity(copies);
+    let mut replicas = Vec::with_capacity(replica_count);
     for &node in list {
-        let Ok(at) = nodes.binary_search_by_key(&node, |spec| spec.id) else {
+        let Ok(index) = nodes.binary_search_by_key(&node, |spec| spec.id) else {
             return Err(LayoutError::ReplicaUnknown {
                 region,
                 partition,
                 node,
             });
         };
-        if nodes[at].region != region {
+        if nodes[index].region != region {
             return Err(LayoutError::ReplicaInWrongRegion {
                 region,
                 partition,
                 node,
             });
         }
-        let machine = nodes[at].machine_name();
-        let is_on_it = |at: &u16| nodes[usize::from(*at)].machine_name() == machine;
-        if replicas.iter().any(is_on_it) {
+        let machine = nodes[index].machine_name();
+        if replicas
+            .iter()
+            .any(|other: &u16| nodes[usize::from(*other)].machine_name() == machine)
+        {
             return Err(LayoutError::DuplicateReplica {
                 region,
                 partition,
                 machine: machine.to_owned(),
             });
         }
-        replicas.push(at as u16);
+        replicas.push(index as u16);
     }
     Ok(replicas)
 }
 
 impl From<Layout> for RawLayout {
     fn from(layout: Layout) -> RawLayout {
-        let id = |&at: &u16| layout.nodes[usize::from(at)].id;
         let replica_lists = layout
             .rings
             .iter()
             .map(|ring| {
-                let lists = ring.lists().map(|list| list.iter().map(id).collect());
+                let lists = ring
+                    .lists()
+                    .map(|list| list.iter().map(|&index| layout.node_id(index)).collect());
                 (ring.region.clone(), lists.collect())
             })
             .collect();
@@ -503,8 +525,8 @@ impl From<Layout> for RawLayout {
         }
     }
 }
-/// The first 64 bits of the hash that places a key. The partition of the key is its top bits, so
-/// each partition has a range of these hashes. See [`Layout::partition_of`].
+/// Returns the first 64 bits of the hash that places a key on the ring. The top bits select the
+/// partition, so each partition owns a range of these hashes. See [`Layout::partition_of`].
 #[must_use]
 pub fn key_hash(bucket: &str, key: &[u8]) -> u64 {
     let mut hasher = blake3::Hasher::new();

@@ -29,8 +29,8 @@
 //! let level = 1;
 //! let layout = Layout::first(ClusterId(7), LayoutSpec::new(level, (1..=4).map(node).collect()))?;
 //!
-//! let set = Keyspace::new(3, None)?;
-//! let preference = layout.preference(layout.partition_of("users", b"ada"), &set);
+//! let keyspace = Keyspace::new(3, None)?;
+//! let preference = layout.preference(layout.partition_of("users", b"ada"), &keyspace);
 //! assert_eq!(preference.primaries.len(), 3);
 //! assert_eq!(preference.fallbacks.len(), 1);
 //!
@@ -43,11 +43,12 @@
 //!
 //! # How replicas are assigned
 //!
-//! Nodes may share a machine, but the replicas of a partition never do. So replicas are first
-//! assigned to machines, and each machine then divides its partitions among its nodes (`machines`).
+//! Nodes may share a machine, but the replicas of a partition never do. Replicas are therefore
+//! first assigned to machines, and each machine then divides its partitions among its nodes
+//! (`machines`).
 //!
-//! Three modules each response one question, for one region at a time. To them, a machine is one
-//! node:
+//! Three modules each answer one question, for one region at a time. They treat each machine as a
+//! single node:
 //!
 //! 1. `balance`: how many replicas does each node get? The zone rule comes first. Within it, the
 //!    highest number of replicas per weight is made as small as possible, then the next highest,

@@ -28,7 +28,7 @@ impl PartitionLossCounts {
 }
 
 impl fmt::Display for PartitionLossCounts {
-    /// In words: `all replicas are lost for 2 partitions, and a majority for 5 more`.
+    /// Example: `all replicas are lost for 2 partitions, and a majority for 5 more`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.gone, self.uncertain) {
             (0, 0) => write!(f, "no acknowledged writes are lost"),
@@ -43,12 +43,12 @@ impl fmt::Display for PartitionLossCounts {
 }
 
 impl Layout {
-    /// Computes what is lost with these nodes, for buckets with this keyspace.
+    /// Computes the data loss in `keyspace` if the `dead` nodes never return.
     #[must_use]
-    pub fn losses(&self, set: &Keyspace, dead: &BTreeSet<NodeId>) -> PartitionLossCounts {
+    pub fn losses(&self, keyspace: &Keyspace, dead: &BTreeSet<NodeId>) -> PartitionLossCounts {
         let mut losses = PartitionLossCounts::default();
         for partition in (0..self.partitions()).map(Partition) {
-            let primaries = self.preference(partition, set).primaries;
+            let primaries = self.preference(partition, keyspace).primaries;
             let lost = primaries.iter().filter(|n| dead.contains(n)).count();
             if lost == 0 {
                 continue;
@@ -56,11 +56,11 @@ impl Layout {
             let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
             for node in &primaries {
                 let region = self.node(*node).map_or("", |spec| spec.region.as_str());
-                let (lost, of) = regions.entry(region).or_default();
+                let (lost, total) = regions.entry(region).or_default();
                 *lost += usize::from(dead.contains(node));
-                *of += 1;
+                *total += 1;
             }
-            let is_majority = |(lost, of): (usize, usize)| lost > of / 2;
+            let is_majority = |(lost, total): (usize, usize)| lost > total / 2;
             if lost == primaries.len() {
                 losses.gone += 1;
             } else if is_majority((lost, primaries.len())) || regions.into_values().any(is_majority)

@@ -10,13 +10,14 @@ use crate::ring::Ring;
 /// node of the layout exactly once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreferenceList {
-    /// The nodes that own the data. The home region comes first, and the others follow by age.
-    /// Each region of the set has `n` primaries on different machines, or one on each machine.
+    /// The nodes that own the data. The home region comes first, and the others follow by age. Each
+    /// region of the keyspace has `n` primaries on different machines, or one per machine if it has
+    /// fewer machines.
     pub primaries: Vec<NodeId>,
-    /// All other nodes, in the order in which they replace a primary that is down. The nodes of the
-    /// set's regions come first, then those of other regions. In each of these two parts the
-    /// regions take turns, and a region's nodes follow clockwise from the partition. A region's
-    /// nodes that share a machine with an earlier node of the list come last.
+    /// All other nodes, in the order in which they replace a primary that is down. The nodes in the
+    /// keyspace's regions come first, then those in other regions. Within each of these two parts,
+    /// the regions are interleaved, and a region's nodes follow clockwise from the partition.
+    /// Within a region, nodes that share a machine with an earlier node of the list come last.
     pub fallbacks: Vec<NodeId>,
 }
 
@@ -26,21 +27,26 @@ impl Layout {
     /// # Panics
     ///
     /// If the layout does not have that partition.
-    pub fn primaries(&self, partition: Partition, set: &Keyspace) -> Vec<NodeId> {
-        let (partition, present) = (self.index(partition), self.replication(set));
-        let n = usize::from(present.n);
-        let inside = self.rings_of(&present);
-        let first = inside.flat_map(|ring| &ring.order(partition)[..ring.machines.min(n)]);
-        first.map(|at| self.nodes()[usize::from(*at)].id).collect()
+    pub fn primaries(&self, partition: Partition, keyspace: &Keyspace) -> Vec<NodeId> {
+        let partition = self.index(partition);
+        let replication = self.replication(keyspace);
+        let n = usize::from(replication.n);
+        self.rings_of(&replication)
+            .flat_map(|ring| &ring.order(partition)[..ring.machines.min(n)])
+            .map(|&index| self.node_id(index))
+            .collect()
     }
 
-    /// The rings of the regions with copies: that of the home region, and then the others by age.
-    fn rings_of<'a>(&'a self, present: &'a Replication) -> impl Iterator<Item = &'a Ring> {
-        let home = present.home.as_ref();
-        let others = self.regions_by_age().iter();
-        let others = others.filter(move |region| Some(*region) != home && present.covers(region));
-        let regions = home.into_iter().chain(others);
-        regions.filter_map(|region| self.ring(region))
+    /// The rings of the regions with replicas: the home region first, then the others by age.
+    fn rings_of<'a>(&'a self, replication: &'a Replication) -> impl Iterator<Item = &'a Ring> {
+        let home = replication.home.as_ref();
+        let others = self
+            .regions_by_age()
+            .iter()
+            .filter(move |region| Some(*region) != home && replication.covers(region));
+        home.into_iter()
+            .chain(others)
+            .filter_map(|region| self.ring(region))
     }
 
     /// The preference list of a partition for buckets with this keyspace.
@@ -51,26 +57,33 @@ impl Layout {
     /// The extension has distinct machines, but is neither spread over zones nor balanced. A region
     /// that the layout lacks contributes nothing, so there may be no primaries at all.
     ///
-    /// The orders are computed with the layout, so this only copies them.
+    /// The node orders are precomputed with the layout, so this only copies them.
     ///
     /// # Panics
     ///
     /// If the layout does not have that partition.
-    pub fn preference(&self, partition: Partition, set: &Keyspace) -> PreferenceList {
-        let primaries = self.primaries(partition, set);
-        let (partition, present) = (self.index(partition), self.replication(set));
-        let n = usize::from(present.n);
-        let id = |at: &u16| self.nodes()[usize::from(*at)].id;
-        let rest = self.rings_of(&present);
-        let rest = Vec::from_iter(rest.map(|ring| &ring.order(partition)[ring.machines.min(n)..]));
-        let outside = self.rings().iter().filter(|r| !present.covers(&r.region));
-        let outside = outside.map(|ring| ring.order(partition)).collect();
+    pub fn preference(&self, partition: Partition, keyspace: &Keyspace) -> PreferenceList {
+        let primaries = self.primaries(partition, keyspace);
+        let partition = self.index(partition);
+        let replication = self.replication(keyspace);
+        let n = usize::from(replication.n);
+        let rest: Vec<_> = self
+            .rings_of(&replication)
+            .map(|ring| &ring.order(partition)[ring.machines.min(n)..])
+            .collect();
+        let outside = self
+            .rings()
+            .iter()
+            .filter(|r| !replication.covers(&r.region))
+            .map(|ring| ring.order(partition))
+            .collect();
 
         let mut fallbacks = Vec::with_capacity(self.nodes().len() - primaries.len());
         for orders in [rest, outside] {
             let longest = orders.iter().map(|order| order.len()).max().unwrap_or(0);
-            for turn in 0..longest {
-                fallbacks.extend(orders.iter().filter_map(|order| order.get(turn)).map(id));
+            for rank in 0..longest {
+                let nodes = orders.iter().filter_map(|order| order.get(rank));
+                fallbacks.extend(nodes.map(|&index| self.node_id(index)));
             }
         }
         PreferenceList {

@@ -1,7 +1,7 @@
 //! The replication of a keyspace in one layout, as `ALTER KEYSPACE` changes it in Cassandra.
 //!
-//! The id of a keyspace is part of stored keys, so it never changes. A layout has a table with a
-//! row for each set that was altered. A set without a row has its initial replication.
+//! A keyspace id is part of stored keys, so it never changes. Instead, a layout has a table with a
+//! row for each altered keyspace. A keyspace without a row has its initial replication.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +16,21 @@ use crate::spec::{self, NodeSpec};
 /// The maximum number of keyspaces that were ever altered. Each takes a row in every layout.
 pub const ALTERED_KEYSPACES_MAX: usize = 1024;
 
-/// Where the copies of a keyspace are.
+/// The replication settings of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
-    /// Copies in each region. A region with fewer machines has one copy on each machine.
+    /// The replication factor per region. A region with fewer machines has one replica per machine.
     pub n: u8,
     /// The regions. `None` means every region of the layout.
     pub regions: Option<Vec<String>>,
     /// The *home region*. Its primaries come first in each preference list, so it has the write
-    /// owners. In an [`ReplicationChange`], `None` keeps the home region if the set stays there. In
-    /// a layout, `None` means that no region of the set has nodes.
+    /// owners. In a [`ReplicationChange`], `None` keeps the home region if the keyspace still
+    /// covers it. In a layout, `None` means that none of the keyspace's regions has nodes.
     pub home: Option<String>,
 }
 
 impl Replication {
-    /// Whether this region has copies, or gets them when it has nodes.
+    /// Whether this region has replicas, or will get them once it has nodes.
     #[must_use]
     pub fn covers(&self, region: &str) -> bool {
         let named = self.regions.as_ref();
@@ -41,7 +41,7 @@ impl Replication {
 /// A change of the replication of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationChange {
-    /// The set.
+    /// The keyspace to alter.
     pub keyspace: Keyspace,
     /// Its replication in the next layout.
     pub to: Replication,
@@ -56,25 +56,28 @@ pub(crate) struct ReplicationTable {
 }
 
 impl ReplicationTable {
-    /// The table for these nodes, which are sorted by id. Regions that are new come last, in the
-    /// order of their first nodes. A set whose home region has left gets its oldest region.
+    /// Returns the table for these nodes, which must be sorted by id. New regions come last, in the
+    /// order of their first nodes. A keyspace whose home region has left gets its oldest region as
+    /// the new home.
     pub(crate) fn for_nodes(mut self, nodes: &[NodeSpec]) -> Self {
         let mut regions: Vec<String> = Vec::new();
-        let has_nodes = |region: &&String| nodes.iter().any(|node| node.region == **region);
-        let kept = self.regions.iter().filter(has_nodes);
+        let kept = self
+            .regions
+            .iter()
+            .filter(|region| nodes.iter().any(|node| node.region == **region));
         for region in kept.chain(nodes.iter().map(|node| &node.region)) {
             if !regions.contains(region) {
                 regions.push(region.clone());
             }
         }
         for row in self.rows.values_mut() {
-            row.home = home_of(row, &regions);
+            row.home = resolve_home_region(row, &regions);
         }
         self.regions = regions;
         self
     }
 
-    /// The greatest `n` of the altered sets in a region, or 0.
+    /// The greatest `n` among the altered keyspaces that cover `region`, or 0.
     pub(crate) fn n_max_in(&self, region: &str) -> u8 {
         let rows = self.rows.values().filter(|row| row.covers(region));
         rows.map(|row| row.n).max().unwrap_or(0)
@@ -93,31 +96,32 @@ impl ReplicationTable {
     }
 }
 
-/// The given home region, if the set has copies there. Otherwise the oldest region with copies.
-fn home_of(replication: &Replication, regions_by_age: &[String]) -> Option<String> {
-    let mut with_copies = regions_by_age.iter().filter(|r| replication.covers(r));
-    let given = with_copies
+/// Returns the configured home region if the keyspace has replicas there, and otherwise the oldest
+/// region with replicas.
+fn resolve_home_region(replication: &Replication, regions_by_age: &[String]) -> Option<String> {
+    let mut covered = regions_by_age.iter().filter(|r| replication.covers(r));
+    let configured = covered
         .clone()
         .find(|region| Some(*region) == replication.home.as_ref());
-    given.or_else(|| with_copies.next()).cloned()
+    configured.or_else(|| covered.next()).cloned()
 }
 
 impl Layout {
     /// The replication of a keyspace in this layout, with its home region.
     #[must_use]
-    pub fn replication(&self, set: &Keyspace) -> Replication {
+    pub fn replication(&self, keyspace: &Keyspace) -> Replication {
         let table = self.table();
         if !table.rows.is_empty()
-            && let Some(row) = table.rows.get(&set.id())
+            && let Some(row) = table.rows.get(&keyspace.id())
         {
             return row.clone();
         }
         let mut initial = Replication {
-            n: set.n,
-            regions: set.regions.clone(),
+            n: keyspace.n,
+            regions: keyspace.regions.clone(),
             home: None,
         };
-        initial.home = home_of(&initial, &table.regions);
+        initial.home = resolve_home_region(&initial, &table.regions);
         initial
     }
 
@@ -141,38 +145,41 @@ impl Layout {
         alterations: &[ReplicationChange],
     ) -> Result<ReplicationTable, LayoutError> {
         let mut table = self.table().clone();
-        for ReplicationChange { keyspace: set, to } in alterations {
-            let before = self.replication(set);
+        for ReplicationChange { keyspace, to } in alterations {
+            let before = self.replication(keyspace);
             let row = Replication {
                 n: to.n,
                 regions: checked_regions(to.regions.clone())?,
                 home: to.home.clone().or_else(|| before.home.clone()),
             };
-            check_alteration(set, &before, to, nodes)?;
-            table.rows.insert(set.id(), row);
+            check_alteration(keyspace, &before, to, nodes)?;
+            table.rows.insert(keyspace.id(), row);
         }
         Ok(table.checked()?.for_nodes(nodes))
     }
 }
 
-/// Checks that a set can have this replication on these nodes. An `n` or a region that the set had
-/// `before` stays valid, even if nodes have left since.
+/// Checks that a keyspace can have the replication `to` on these nodes. An `n` or a region that it
+/// had `before` remains valid, even if nodes have left since.
 fn check_alteration(
-    set: &Keyspace,
+    keyspace: &Keyspace,
     before: &Replication,
     to: &Replication,
     nodes: &[NodeSpec],
 ) -> Result<(), LayoutError> {
     spec::check_replication_factor(to.n)?;
-    if set.is_of_cluster() {
+    if keyspace.is_system_keyspace() {
         return Err(LayoutError::ClusterKeyspaceAltered);
     }
-    if set.is_linearizable && to.regions.is_none() {
+    if keyspace.is_linearizable && to.regions.is_none() {
         return Err(LayoutError::LinearizableInAllRegions);
     }
     let machines = crate::machines::by_region(nodes);
-    let was_named = |region: &String| before.regions.iter().flatten().any(|r| r == region);
-    let added = to.regions.iter().flatten().filter(|r| !was_named(r));
+    let added = to
+        .regions
+        .iter()
+        .flatten()
+        .filter(|region| !before.regions.iter().flatten().any(|old| old == *region));
     if let Some(missing) = added
         .chain(&to.home)
         .find(|region| !machines.contains_key(region.as_str()))

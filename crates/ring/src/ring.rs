@@ -1,7 +1,6 @@
 //! The replicas of one region, stored for fast lookup.
 
 use crate::machines::Machines;
-use std::mem::replace;
 
 /// One region's part of a layout. Nodes are given as their index among the layout's nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,14 +9,14 @@ pub(crate) struct Ring {
     /// Number of replicas of each partition: the layout's `replicas` or the number of the region's
     /// machines, whichever is smaller.
     copies: usize,
-    /// Number of machines in the region. A partition can have at most as many copies.
+    /// Number of machines in the region, which bounds the number of replicas of a partition.
     pub(crate) machines: usize,
     /// Number of nodes in the region.
     members: usize,
-    /// For each partition, all nodes of the region in the order in which a clockwise walk meets
-    /// them. The partition's own replicas come first, then those of the following partitions, and
-    /// last the nodes without any replica, by id. The walk first takes one node of each machine.
-    /// The remaining nodes follow in the same order.
+    /// For each partition, all nodes of the region in the order of a clockwise walk. The
+    /// partition's own replicas come first, then those of the following partitions, and last the
+    /// nodes without any replica, by id. The walk first takes one node per machine, and the
+    /// remaining nodes follow in the same order.
     ///
     /// This takes 2 bytes per partition and node (6 KiB for a dozen nodes with 256 partitions). It
     /// saves each request the walk, which would go round the whole ring for a node with few
@@ -33,28 +32,39 @@ impl Ring {
         let mut order: Vec<u16> = machines.iter().flatten().copied().collect();
         order.sort_unstable();
         let mut machine_of = vec![0; order.last().map_or(0, |last| usize::from(*last) + 1)];
-        for (at, machine) in machines.iter().enumerate() {
+        for (index, machine) in machines.iter().enumerate() {
             for node in machine {
-                machine_of[usize::from(*node)] = at;
+                machine_of[usize::from(*node)] = index;
             }
         }
         let members = order.len();
         let mut orders = vec![0; lists.len() * members];
-        // Go round backwards: each partition's replicas move to the front of the order of its
-        // successor. The first round only finds the order that the last partition continues with.
+        // Walk the ring backwards twice. A partition's order is its successor's, with its own
+        // replicas moved to the front. The first pass only finds the order that the last partition
+        // wraps around to.
         for partition in (0..lists.len()).rev().chain((0..lists.len()).rev()) {
             let list = &lists[partition];
             let others = order.iter().filter(|node| !list.contains(node));
             order = list.iter().chain(others).copied().collect();
-            let mut is_met = vec![false; machines.len()];
-            let meets_machine =
-                |node: &&u16| !replace(&mut is_met[machine_of[usize::from(**node)]], true);
-            let (first, rest): (Vec<&u16>, Vec<&u16>) = order.iter().partition(meets_machine);
-            let by_machine = first.into_iter().chain(rest);
-            let places = orders[partition * members..].iter_mut();
-            places
-                .zip(by_machine)
-                .for_each(|(place, node)| *place = *node);
+            let mut is_machine_seen = vec![false; machines.len()];
+            let mut first_of_machine = Vec::with_capacity(members);
+            let mut rest = Vec::new();
+            for &node in &order {
+                let machine = machine_of[usize::from(node)];
+                if is_machine_seen[machine] {
+                    rest.push(node);
+                } else {
+                    is_machine_seen[machine] = true;
+                    first_of_machine.push(node);
+                }
+            }
+            let slots = &mut orders[partition * members..];
+            for (slot, node) in slots
+                .iter_mut()
+                .zip(first_of_machine.into_iter().chain(rest))
+            {
+                *slot = node;
+            }
         }
         Ring {
             region: region.to_owned(),
@@ -65,7 +75,7 @@ impl Ring {
         }
     }
 
-    /// All nodes of the region, in the order in which a walk from this partition meets them.
+    /// All nodes of the region, in the order of a clockwise walk from this partition.
     pub(crate) fn order(&self, partition: usize) -> &[u16] {
         &self.orders[partition * self.members..][..self.members]
     }

@@ -35,12 +35,12 @@ const ADDRESS_BYTES_MAX: usize = 259;
 /// A node as its operator describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
-    /// Unique in the layout. The id belongs to this node's data for ever.
+    /// The node id. It is unique in the layout, and permanently tied to this node's data.
     pub id: NodeId,
-    /// The name for people. Unique in the layout, 1 to 63 bytes without spaces or control
+    /// The human-readable name. Unique in the layout, 1 to 63 bytes without spaces or control
     /// characters.
     pub name: String,
-    /// The node's region, with the same limits as a name. Each region holds its own copies.
+    /// The node's region, with the same limits as a name. Each region holds its own replicas.
     pub region: String,
     /// The node's failure domain within the region (a rack, a hall), with the same limits as a
     /// name. Zones of the same name in different regions are different zones.
@@ -53,8 +53,8 @@ pub struct NodeSpec {
     pub quic: String,
     /// The node's HTTP `host:port`, with the same limits.
     pub http: String,
-    /// The machine on which the node runs, with the same limits as a name. Two copies of a
-    /// partition are never on one machine. `None` is a machine with the node's own name, see
+    /// The machine on which the node runs, with the same limits as a name. Two replicas of a
+    /// partition never share a machine. `None` means a machine named after the node; see
     /// [`NodeSpec::machine_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
@@ -63,8 +63,8 @@ pub struct NodeSpec {
 impl NodeSpec {
     /// The name of the machine on which the node runs. Nodes with the same name share a machine.
     ///
-    /// By default, a machine is named after its only node. So a further node can be added to this
-    /// machine without a change of the first one.
+    /// By default, a machine is named after its only node, so another node can be added to that
+    /// machine without changing the first.
     #[must_use]
     pub fn machine_name(&self) -> &str {
         self.machine.as_deref().unwrap_or(&self.name)
@@ -76,9 +76,9 @@ impl NodeSpec {
 pub struct LayoutSpec {
     /// A power of two from 1 to [`MAX_PARTITIONS`]. It can never be changed.
     pub partitions: u16,
-    /// The copies in each region for which the lists are balanced, from 1 to
-    /// [`MAX_REPLICATION_FACTOR`]. A bucket may have fewer copies: it uses a prefix of each list,
-    /// which is balanced too. It may also have more: the list is then extended along the ring.
+    /// The per-region replication factor for which the lists are balanced, from 1 to
+    /// [`MAX_REPLICATION_FACTOR`]. A bucket with fewer replicas uses a prefix of each list, which
+    /// is balanced too. For a bucket with more, the list is extended along the ring.
     pub replicas: u8,
     /// See [`Layout::feature_level`](crate::Layout::feature_level).
     pub feature_level: u32,
@@ -87,9 +87,9 @@ pub struct LayoutSpec {
 }
 
 impl LayoutSpec {
-    /// The number of partitions for a new cluster of these nodes. Each node of the largest region
-    /// gets at least 32 on average, as far as [`MAX_PARTITIONS`] allows. So the region can grow to
-    /// three times its size before one partition is a tenth of a node's data.
+    /// Returns the partition count for a new cluster of these nodes. Each node of the largest
+    /// region gets at least 32 partitions on average, as far as [`MAX_PARTITIONS`] allows, so the
+    /// region can triple in size before one partition is a tenth of a node's data.
     #[must_use]
     pub fn partitions_for(nodes: &[NodeSpec]) -> u16 {
         let mut regions: BTreeMap<&str, usize> = BTreeMap::new();
@@ -103,7 +103,7 @@ impl LayoutSpec {
         wanted.clamp(DEFAULT_PARTITIONS.into(), MAX_PARTITIONS.into()) as u16
     }
 
-    /// A cluster of these nodes at this level, with [`DEFAULT_PARTITIONS`] and
+    /// Describes a cluster of these nodes at this feature level, with [`DEFAULT_PARTITIONS`] and
     /// [`DEFAULT_REPLICAS`].
     pub fn new(feature_level: u32, nodes: Vec<NodeSpec>) -> LayoutSpec {
         LayoutSpec {
@@ -154,11 +154,11 @@ pub(crate) fn sorted_nodes(nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, Layout
             });
         }
     }
-    sorted(nodes)
+    sort_by_id(nodes)
 }
 
-/// Returns the nodes sorted by id. Checks only that there are some, and that their ids are unique.
-pub(crate) fn sorted(mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutError> {
+/// Sorts the nodes by id. Checks only their number, and that their ids are unique.
+pub(crate) fn sort_by_id(mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutError> {
     if nodes.is_empty() {
         return Err(LayoutError::NoNodes);
     }
@@ -173,19 +173,19 @@ pub(crate) fn sorted(mut nodes: Vec<NodeSpec>) -> Result<Vec<NodeSpec>, LayoutEr
 }
 
 /// Validates a per-region replication factor.
-pub(crate) fn check_replication_factor(copies: u8) -> Result<(), LayoutError> {
-    if copies == 0 || copies > MAX_REPLICATION_FACTOR {
-        return Err(LayoutError::ReplicationFactor(copies));
+pub(crate) fn check_replication_factor(n: u8) -> Result<(), LayoutError> {
+    if n == 0 || n > MAX_REPLICATION_FACTOR {
+        return Err(LayoutError::ReplicationFactor(n));
     }
     Ok(())
 }
 
 /// Checks the name of a node, region or zone.
-pub(crate) fn check_name(what: &'static str, text: &str) -> Result<(), LayoutError> {
-    check_text(what, text, NAME_BYTES_MAX)
+pub(crate) fn check_name(field: &'static str, text: &str) -> Result<(), LayoutError> {
+    check_text(field, text, NAME_BYTES_MAX)
 }
 
-fn check_text(what: &'static str, text: &str, bytes_max: usize) -> Result<(), LayoutError> {
+fn check_text(field: &'static str, text: &str, bytes_max: usize) -> Result<(), LayoutError> {
     let reason = if text.is_empty() {
         "must not be empty"
     } else if text.len() > bytes_max {
@@ -196,7 +196,7 @@ fn check_text(what: &'static str, text: &str, bytes_max: usize) -> Result<(), La
         return Ok(());
     };
     Err(LayoutError::Text {
-        what,
+        what: field,
         text: excerpt(text),
         reason,
     })

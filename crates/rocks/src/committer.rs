@@ -1,14 +1,15 @@
 //! Group commit. The *committer* is the one thread that writes and syncs. It takes all waiting
 //! batches, writes them at once, syncs once, and reports once.
 //!
-//! A sync costs the same for one batch as for a hundred, and more batches arrive while it runs. So
-//! each database has one thread that syncs, and the thread that responds to requests never does.
+//! A sync costs the same for one batch as for a hundred, and more batches arrive while it runs.
+//! Each database therefore has one thread that syncs, and the thread that serves requests never
+//! does.
 //!
-//! Under load, the committer also *gathers*, like `commit_delay` in PostgreSQL: after a synced
-//! write of six or more batches, it waits a moment before it takes the next ones. Otherwise,
-//! clients whose puts were just acknowledged send their next ones while a small write is already
-//! under way, and these puts wait for two syncs. A single client never waits, because its writes
-//! have one batch each.
+//! Under load, the committer also *gathers* batches, like `commit_delay` in PostgreSQL: after a
+//! synced write of six or more batches, it waits briefly before taking the next ones. Otherwise the
+//! next puts of the clients that were just acknowledged would arrive while a small write is already
+//! in flight, and wait for two syncs. A single client is never delayed, because its writes have one
+//! batch each.
 //!
 //! The first failure ends the thread, so nothing is written, synced or reported after that. A
 //! failed engine therefore never retries.
@@ -24,21 +25,21 @@ use quorate_storage::{
 
 use crate::Durability;
 
-/// How many bytes go into one write. With a much higher limit, the first batch of a write would
-/// wait for the bytes of the last one, and a write would exceed the memory for write buffers. With
-/// a much lower limit, concurrent large values would not share a sync. A single batch may be
-/// larger.
+/// The maximum size of one group write, although a single batch may be larger. With a much higher
+/// limit, the first batch in a group would wait too long for the last one, and a write would exceed
+/// the write buffer memory. With a much lower limit, concurrent large values would not share a
+/// sync.
 const WRITE_BYTES_MAX: usize = 8 << 20;
 
-/// The committer gathers after a synced write of at least this many batches. With fewer, it would
-/// delay a few clients and save them nothing.
+/// The commit delay applies only after a synced write of at least this many batches. With fewer, it
+/// would add latency without saving syncs.
 const GATHER_BATCHES_MIN: usize = 6;
 
-/// How long the committer gathers: this many times the duration of the last write, because a slow
-/// disk saves more by fewer syncs.
+/// The commit delay as a multiple of the last write's duration, because a slow disk gains more from
+/// fewer syncs.
 const GATHER_FACTOR: u32 = 4;
 
-/// The committer never gathers for longer than this.
+/// The upper bound on the commit delay.
 const GATHER_MAX: Duration = Duration::from_millis(3);
 
 /// A batch that was committed and not yet written.
@@ -49,7 +50,7 @@ pub(crate) struct QueuedBatch {
     pub(crate) level: DurabilityLevel,
 }
 
-/// The log that the committer writes to: the database, or in tests a log that fails on command.
+/// The log that the committer writes to: the database, or a scripted log in tests.
 pub(crate) trait Log: Send + 'static {
     /// Writes all of these batches in order, or none of them. With `sync`, waits until they and all
     /// earlier batches are on the disk.
@@ -58,10 +59,10 @@ pub(crate) trait Log: Send + 'static {
     /// Waits until everything written so far is on the disk.
     fn sync(&mut self) -> Result<(), String>;
 
-    /// Checks that the next start will find what is written.
+    /// Checks that the database files are intact, so that the written data survives a restart.
     fn check_files(&mut self) -> Result<(), String>;
 
-    /// Starts to free the space of deleted and replaced entries.
+    /// Starts reclaiming the space of deleted and overwritten entries.
     fn free_space(&mut self, disk: DiskSpace);
 
     /// Flushes the database after its last write was synced.
@@ -99,7 +100,7 @@ impl Shared {
     }
 }
 
-/// The handle of the core's thread to the committer.
+/// The event loop's handle to the committer thread.
 #[derive(Debug)]
 pub(crate) struct Committer {
     shared: Arc<Shared>,
@@ -145,7 +146,7 @@ impl Committer {
         }
     }
 
-    /// Lets the committer free the space of deleted and replaced entries.
+    /// Signals the committer to reclaim the space of deleted and overwritten entries.
     pub(crate) fn free_space(&self, disk: DiskSpace) {
         let mut inbox = self.shared.inbox();
         inbox.disk = Some(disk);
@@ -200,7 +201,7 @@ impl<L: Log> CommitterThread<L> {
 
     fn commit_until_closed(&mut self) -> Result<(), String> {
         let mut work = Vec::new();
-        while self.take(&mut work) {
+        while self.wait_for_work(&mut work) {
             let disk = self.shared.inbox().disk.take();
             if let Some(disk) = disk {
                 self.log.check_files()?;
@@ -208,12 +209,12 @@ impl<L: Log> CommitterThread<L> {
             }
             let mut rest = work.as_slice();
             while !rest.is_empty() {
-                let (now, later) = rest.split_at(count_for_one_write(rest));
+                let (now, later) = rest.split_at(group_len(rest));
                 self.commit(now)?;
                 rest = later;
             }
             work.clear();
-            self.gather();
+            self.wait_for_commit_delay();
         }
         if self.durable_up_to.synced < self.durable_up_to.written {
             self.log.sync()?;
@@ -225,21 +226,24 @@ impl<L: Log> CommitterThread<L> {
         Ok(())
     }
 
-    /// Lets batches arrive for as long as the last write calls for, unless the committer is
-    /// closing.
-    fn gather(&mut self) {
+    /// Sleeps for the commit delay that the last write set, so that batches accumulate. Closing
+    /// interrupts the sleep.
+    fn wait_for_commit_delay(&mut self) {
         let pause = mem::take(&mut self.gather_for);
         if !pause.is_zero() {
             // `idle` is false, so `push` does not end this wait.
             let inbox = self.shared.inbox();
-            let wait = (self.shared.arrived).wait_timeout_while(inbox, pause, |i| !i.closing);
+            let wait = self
+                .shared
+                .arrived
+                .wait_timeout_while(inbox, pause, |inbox| !inbox.closing);
             drop(wait.expect("nothing panics under this lock"));
         }
     }
 
-    /// Waits for batches, or for the request to free space, and takes all batches. Returns false if
-    /// there is nothing to do and the committer is closing.
-    fn take(&mut self, work: &mut Vec<QueuedBatch>) -> bool {
+    /// Waits for batches or a request to reclaim space, and moves all queued batches to `work`.
+    /// Returns false if the committer is closing and has nothing left to do.
+    fn wait_for_work(&mut self, work: &mut Vec<QueuedBatch>) -> bool {
         let mut inbox = self.shared.inbox();
         while inbox.waiting.is_empty() && inbox.disk.is_none() {
             if inbox.closing {
@@ -257,7 +261,7 @@ impl<L: Log> CommitterThread<L> {
         true
     }
 
-    /// Writes these batches at once, and reports the progress.
+    /// Writes the batches as one group, and reports the new durable watermark.
     fn commit(&mut self, batches: &[QueuedBatch]) -> Result<(), String> {
         let first = batches.first().expect("there is work").seq;
         let last = batches.last().expect("there is work").seq;
@@ -270,10 +274,10 @@ impl<L: Log> CommitterThread<L> {
             let started = Instant::now();
             self.log.write(batches, sync)?;
             if sync {
-                self.gather_for = gathering_time(batches.len(), started.elapsed());
+                self.gather_for = commit_delay(batches.len(), started.elapsed());
             }
         } else if sync && self.durable_up_to.synced.0 + 1 < first.0 {
-            // An earlier batch is not synced yet, no matter which thread wrote it.
+            // The batches are empty, but an earlier one is unsynced, whichever thread wrote it.
             self.log.sync()?;
         }
         self.durable_up_to.written = last;
@@ -285,8 +289,8 @@ impl<L: Log> CommitterThread<L> {
     }
 }
 
-/// How long to gather after a synced write of this many batches, which took this long.
-fn gathering_time(batches: usize, took: Duration) -> Duration {
+/// Returns the commit delay after a synced write of `batches` batches that lasted `took`.
+fn commit_delay(batches: usize, took: Duration) -> Duration {
     match batches {
         GATHER_BATCHES_MIN.. => (took * GATHER_FACTOR).min(GATHER_MAX),
         _ => Duration::ZERO,
@@ -295,13 +299,15 @@ fn gathering_time(batches: usize, took: Duration) -> Duration {
 
 /// How many of these batches fit into one write. At least 1, because a single batch may exceed the
 /// limit.
-fn count_for_one_write(batches: &[QueuedBatch]) -> usize {
+fn group_len(batches: &[QueuedBatch]) -> usize {
     let mut bytes = 0;
-    let fits = |queued: &&QueuedBatch| {
+    for (index, queued) in batches.iter().enumerate() {
         bytes += queued.batch.size_bytes();
-        bytes <= WRITE_BYTES_MAX
-    };
-    batches.iter().take_while(fits).count().max(1)
+        if bytes > WRITE_BYTES_MAX {
+            return index.max(1);
+        }
+    }
+    batches.len().max(1)
 }
 
 #[cfg(test)]
@@ -319,7 +325,7 @@ mod tests {
         Sync,
     }
 
-    /// A log that waits for the test before each call returns, and returns what the test says.
+    /// A log whose calls block until the test supplies their result.
     struct ScriptedLog {
         calls: Sender<Call>,
         responses: Receiver<Result<(), String>>,
@@ -364,13 +370,13 @@ mod tests {
             let (calls_in, calls) = channel();
             let (responses, responses_out) = channel();
             let (events_in, events) = channel();
-            let puppet = ScriptedLog {
+            let log = ScriptedLog {
                 calls: calls_in,
                 responses: responses_out,
             };
             let on_event = Box::new(move |event| drop(events_in.send(event)));
             Fixture {
-                committer: Committer::start(puppet, durability, on_event).unwrap(),
+                committer: Committer::start(log, durability, on_event).unwrap(),
                 last: CommitSeq(0),
                 calls,
                 responses,
@@ -396,7 +402,7 @@ mod tests {
                 .push(&mut vec![QueuedBatch { seq, batch, level }]);
         }
 
-        fn wrote(&self, from: u64, to: u64, sync: bool) {
+        fn expect_write(&self, from: u64, to: u64, sync: bool) {
             let seqs = (from..=to).map(CommitSeq).collect();
             assert_eq!(self.calls.recv().unwrap(), Call::Write(seqs, sync));
         }
@@ -415,121 +421,121 @@ mod tests {
 
     #[test]
     fn commits_during_a_sync_share_the_next_one() {
-        let mut stage = Fixture::new(Durability::Fsync);
-        stage.push(10, DurabilityLevel::Written);
-        stage.wrote(1, 1, true);
+        let mut fixture = Fixture::new(Durability::Fsync);
+        fixture.push(10, DurabilityLevel::Written);
+        fixture.expect_write(1, 1, true);
         for _ in 0..50 {
-            stage.push(10, DurabilityLevel::Synced);
+            fixture.push(10, DurabilityLevel::Synced);
         }
-        stage.responses.send(Ok(())).unwrap();
-        stage.expect_durable_up_to(1, 1);
-        stage.wrote(2, 51, true);
-        stage.responses.send(Ok(())).unwrap();
-        stage.expect_durable_up_to(51, 51);
-        assert_eq!(stage.committer.close(), Ok(()));
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.expect_durable_up_to(1, 1);
+        fixture.expect_write(2, 51, true);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.expect_durable_up_to(51, 51);
+        assert_eq!(fixture.committer.close(), Ok(()));
     }
 
     #[test]
-    fn only_a_write_of_several_batches_is_followed_by_a_pause() {
+    fn commit_delay_applies_only_after_large_groups() {
         let ms = Duration::from_millis;
-        assert_eq!(gathering_time(5, ms(1)), ms(0));
-        assert_eq!(gathering_time(6, ms(1) / 2), ms(2));
-        assert_eq!(gathering_time(64, ms(100)), ms(3));
+        assert_eq!(commit_delay(5, ms(1)), ms(0));
+        assert_eq!(commit_delay(6, ms(1) / 2), ms(2));
+        assert_eq!(commit_delay(64, ms(100)), ms(3));
     }
 
     #[test]
-    fn a_pause_ends_when_the_committer_closes() {
-        let mut stage = Fixture::new(Durability::Fsync);
-        stage.push(10, DurabilityLevel::Synced);
-        stage.wrote(1, 1, true);
+    fn closing_interrupts_the_commit_delay() {
+        let mut fixture = Fixture::new(Durability::Fsync);
+        fixture.push(10, DurabilityLevel::Synced);
+        fixture.expect_write(1, 1, true);
         for _ in 0..6 {
-            stage.push(10, DurabilityLevel::Synced);
+            fixture.push(10, DurabilityLevel::Synced);
         }
-        stage.responses.send(Ok(())).unwrap();
-        stage.wrote(2, 7, true);
-        stage.responses.send(Ok(())).unwrap();
-        stage.push(10, DurabilityLevel::Synced); // arrives during the pause, or before it
-        stage.responses.send(Ok(())).unwrap();
-        assert_eq!(stage.committer.close(), Ok(()));
-        stage.expect_durable_up_to(1, 1);
-        stage.expect_durable_up_to(7, 7);
-        stage.expect_durable_up_to(8, 8);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.expect_write(2, 7, true);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.push(10, DurabilityLevel::Synced); // arrives during the pause, or before it
+        fixture.responses.send(Ok(())).unwrap();
+        assert_eq!(fixture.committer.close(), Ok(()));
+        fixture.expect_durable_up_to(1, 1);
+        fixture.expect_durable_up_to(7, 7);
+        fixture.expect_durable_up_to(8, 8);
     }
 
     #[test]
     fn the_size_of_one_write_is_limited() {
-        let mut stage = Fixture::new(Durability::Os);
-        stage.push(10, DurabilityLevel::Written);
-        stage.wrote(1, 1, false);
-        stage.push(WRITE_BYTES_MAX / 2, DurabilityLevel::Written);
-        stage.push(WRITE_BYTES_MAX / 3, DurabilityLevel::Synced);
-        stage.push(WRITE_BYTES_MAX / 2, DurabilityLevel::Written);
-        stage.push(WRITE_BYTES_MAX * 2, DurabilityLevel::Written);
+        let mut fixture = Fixture::new(Durability::Os);
+        fixture.push(10, DurabilityLevel::Written);
+        fixture.expect_write(1, 1, false);
+        fixture.push(WRITE_BYTES_MAX / 2, DurabilityLevel::Written);
+        fixture.push(WRITE_BYTES_MAX / 3, DurabilityLevel::Synced);
+        fixture.push(WRITE_BYTES_MAX / 2, DurabilityLevel::Written);
+        fixture.push(WRITE_BYTES_MAX * 2, DurabilityLevel::Written);
         for _ in 0..4 {
-            stage.responses.send(Ok(())).unwrap();
+            fixture.responses.send(Ok(())).unwrap();
         }
-        stage.wrote(2, 3, true); // the third batch asked for the sync
-        stage.wrote(4, 4, false);
-        stage.wrote(5, 5, false); // too large, so it is written alone
-        stage.expect_durable_up_to(1, 0);
-        stage.expect_durable_up_to(3, 3);
-        stage.expect_durable_up_to(4, 3);
-        stage.expect_durable_up_to(5, 3);
+        fixture.expect_write(2, 3, true); // the third batch requested the sync
+        fixture.expect_write(4, 4, false);
+        fixture.expect_write(5, 5, false); // too large, so it is written alone
+        fixture.expect_durable_up_to(1, 0);
+        fixture.expect_durable_up_to(3, 3);
+        fixture.expect_durable_up_to(4, 3);
+        fixture.expect_durable_up_to(5, 3);
 
-        stage.responses.send(Ok(())).unwrap();
-        assert_eq!(stage.committer.close(), Ok(()));
-        assert_eq!(stage.calls.recv().unwrap(), Call::Sync); // closing syncs the rest
-        stage.expect_durable_up_to(5, 5);
+        fixture.responses.send(Ok(())).unwrap();
+        assert_eq!(fixture.committer.close(), Ok(()));
+        assert_eq!(fixture.calls.recv().unwrap(), Call::Sync); // closing syncs the rest
+        fixture.expect_durable_up_to(5, 5);
     }
 
     #[test]
     fn an_empty_batch_can_request_a_sync_of_earlier_batches() {
-        let mut stage = Fixture::new(Durability::Os);
-        stage.push_empty(DurabilityLevel::Synced);
-        stage.expect_durable_up_to(1, 1); // there was nothing to sync
-        stage.push(10, DurabilityLevel::Written);
-        stage.wrote(2, 2, false);
-        stage.responses.send(Ok(())).unwrap();
-        stage.expect_durable_up_to(2, 1);
-        stage.push_empty(DurabilityLevel::Synced);
-        assert_eq!(stage.calls.recv().unwrap(), Call::Sync);
-        stage.responses.send(Ok(())).unwrap();
-        stage.expect_durable_up_to(3, 3);
-        assert_eq!(stage.committer.close(), Ok(()));
+        let mut fixture = Fixture::new(Durability::Os);
+        fixture.push_empty(DurabilityLevel::Synced);
+        fixture.expect_durable_up_to(1, 1); // there was nothing to sync
+        fixture.push(10, DurabilityLevel::Written);
+        fixture.expect_write(2, 2, false);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.expect_durable_up_to(2, 1);
+        fixture.push_empty(DurabilityLevel::Synced);
+        assert_eq!(fixture.calls.recv().unwrap(), Call::Sync);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.expect_durable_up_to(3, 3);
+        assert_eq!(fixture.committer.close(), Ok(()));
     }
 
     #[test]
     fn nothing_is_reported_after_the_first_failure() {
         for durability in [Durability::Fsync, Durability::Os] {
-            let mut stage = Fixture::new(durability);
+            let mut fixture = Fixture::new(durability);
             let sync = durability == Durability::Fsync;
-            stage.push(10, DurabilityLevel::Written);
-            stage.wrote(1, 1, sync);
-            stage.responses.send(Ok(())).unwrap();
-            stage.expect_durable_up_to(1, u64::from(sync));
+            fixture.push(10, DurabilityLevel::Written);
+            fixture.expect_write(1, 1, sync);
+            fixture.responses.send(Ok(())).unwrap();
+            fixture.expect_durable_up_to(1, u64::from(sync));
 
-            stage.push(10, DurabilityLevel::Synced);
-            stage.wrote(2, 2, true);
-            stage.push(10, DurabilityLevel::Synced); // arrives while the sync fails
-            stage
+            fixture.push(10, DurabilityLevel::Synced);
+            fixture.expect_write(2, 2, true);
+            fixture.push(10, DurabilityLevel::Synced); // arrives while the sync fails
+            fixture
                 .responses
                 .send(Err("input/output error".into()))
                 .unwrap();
             let failed = CommitEvent::DiskFailed("input/output error".into());
-            assert_eq!(stage.events.recv(), Ok(failed));
+            assert_eq!(fixture.events.recv(), Ok(failed));
 
             // A retry would succeed, and must not happen.
-            let _ = stage.responses.send(Ok(()));
-            stage.push(10, DurabilityLevel::Synced);
-            stage.push_empty(DurabilityLevel::Synced);
-            assert!(stage.committer.shared.inbox().waiting.is_empty());
-            assert_eq!(stage.committer.close(), Err("input/output error".into()));
+            let _ = fixture.responses.send(Ok(()));
+            fixture.push(10, DurabilityLevel::Synced);
+            fixture.push_empty(DurabilityLevel::Synced);
+            assert!(fixture.committer.shared.inbox().waiting.is_empty());
+            assert_eq!(fixture.committer.close(), Err("input/output error".into()));
             assert!(
-                stage.calls.recv().is_err(),
+                fixture.calls.recv().is_err(),
                 "the log was used after the failure"
             );
             assert!(
-                stage.events.recv().is_err(),
+                fixture.events.recv().is_err(),
                 "an event came after the failure"
             );
         }
@@ -537,14 +543,14 @@ mod tests {
 
     #[test]
     fn a_failing_sync_at_the_end_is_reported() {
-        let mut stage = Fixture::new(Durability::Os);
-        stage.push(10, DurabilityLevel::Written);
-        stage.responses.send(Ok(())).unwrap();
-        stage.responses.send(Err("gone".into())).unwrap();
-        assert_eq!(stage.committer.close(), Err("gone".into()));
-        stage.expect_durable_up_to(1, 0);
+        let mut fixture = Fixture::new(Durability::Os);
+        fixture.push(10, DurabilityLevel::Written);
+        fixture.responses.send(Ok(())).unwrap();
+        fixture.responses.send(Err("gone".into())).unwrap();
+        assert_eq!(fixture.committer.close(), Err("gone".into()));
+        fixture.expect_durable_up_to(1, 0);
         assert_eq!(
-            stage.events.recv(),
+            fixture.events.recv(),
             Ok(CommitEvent::DiskFailed("gone".into()))
         );
     }

@@ -1,16 +1,16 @@
-//! Counters of a database since it was opened, for metrics. Any thread may write and read
+//! Database metrics, accumulated since the database was opened. Any thread may update and read
 //! them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A histogram: how many numbers fell into each bucket, and their sum. Counting a number takes two
-/// relaxed atomic additions and no lock.
+/// A lock-free histogram with bucket counts and a sum. Recording a sample takes two relaxed atomic
+/// additions.
 #[derive(Debug)]
 pub struct Distribution {
     /// The upper bounds of the buckets, ascending.
     bounds: &'static [u64],
-    /// One count per bucket. The last one, without a bound, counts the numbers above all bounds.
+    /// One count per bucket, plus a final overflow bucket.
     counts: Vec<AtomicU64>,
     sum: AtomicU64,
 }
@@ -27,20 +27,19 @@ impl Distribution {
         }
     }
 
-    /// Counts a number.
+    /// Records a sample.
     pub fn count(&self, number: u64) {
-        let at = self.bounds.partition_point(|bound| *bound < number);
-        self.counts[at].fetch_add(1, Ordering::Relaxed);
+        let index = self.bounds.partition_point(|bound| *bound < number);
+        self.counts[index].fetch_add(1, Ordering::Relaxed);
         self.sum.fetch_add(number, Ordering::Relaxed);
     }
 
-    /// Counts a duration in whole microseconds.
+    /// Records a duration in whole microseconds.
     pub fn count_us(&self, duration: Duration) {
         self.count(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
-    /// The count of each bucket with its upper bound, which is included. The last bucket has no
-    /// bound.
+    /// Returns each bucket's inclusive upper bound and count. The last bucket has no bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         let bounds = self.bounds.iter().copied().map(Some).chain([None]);
         bounds.zip(
@@ -50,7 +49,7 @@ impl Distribution {
         )
     }
 
-    /// The sum of all numbers.
+    /// Returns the sum of all samples.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.sum.load(Ordering::Relaxed)
@@ -74,8 +73,8 @@ pub struct Counters {
     pub commit_bytes: AtomicU64,
     /// Writes with a sync, and syncs without a write.
     pub syncs: AtomicU64,
-    /// Blocks that lookups and seeks have read from files, because they were not in the cache. Each
-    /// large value counts as one, even if it was there.
+    /// Blocks that lookups and seeks read from files after a cache miss. Each large value counts as
+    /// one block, even if it was cached.
     pub block_reads: AtomicU64,
     /// How many batches shared one write.
     pub batches_per_write: Distribution,
@@ -83,8 +82,8 @@ pub struct Counters {
     pub unsynced_us: Distribution,
     /// The duration of each write with its sync, and of each sync alone, in microseconds.
     pub synced_us: Distribution,
-    /// How long requests have waited until their rows were prefetched, in microseconds. Requests
-    /// whose rows were in memory do not count.
+    /// How long requests waited for their rows to be prefetched, in microseconds. Excludes requests
+    /// whose rows were already in memory.
     pub read_wait_us: Distribution,
     sync_mean_us: AtomicU64,
 }
@@ -106,18 +105,18 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(crate) fn wrote(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
+    pub(crate) fn record_write(&self, batches: usize, bytes: usize, sync: bool, took: Duration) {
         self.commits.fetch_add(batches as u64, Ordering::Relaxed);
         self.commit_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.batches_per_write.count(batches as u64);
         if sync {
-            self.synced(took);
+            self.record_sync(took);
         } else {
             self.unsynced_us.count_us(took);
         }
     }
 
-    pub(crate) fn synced(&self, took: Duration) {
+    pub(crate) fn record_sync(&self, took: Duration) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.synced_us.count_us(took);
         let mean = (7 * self.sync_time() + took) / 8;
@@ -125,7 +124,7 @@ impl Counters {
             .store(mean.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// The moving average of the duration of a sync.
+    /// Returns the moving average of the sync duration.
     pub(crate) fn sync_time(&self) -> Duration {
         Duration::from_micros(self.sync_mean_us.load(Ordering::Relaxed))
     }

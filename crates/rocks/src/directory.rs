@@ -1,17 +1,17 @@
-//! The data directory: its lock file, its format and its level.
+//! The data directory: its lock file, format and feature level.
 //!
 //! ```text
 //!   DIR/LOCK         locked (flock) by the process that uses the directory; contains its id
-//!   DIR/FORMAT       its format and its level; exists only if the directory is complete
-//!   DIR/FORMAT.new   the same, while the directory is being created, or its level rises
+//!   DIR/FORMAT       the format and feature level; exists only once the directory is complete
+//!   DIR/FORMAT.new   the same, temporarily, during creation or a feature level upgrade
 //!   DIR/START        belongs to the server; may exist before the directory is created
 //!   DIR/db/          the RocksDB database
 //! ```
 //!
-//! If a directory is rejected, no data in it was changed. If its creation was interrupted, it is
-//! created again, because nothing was ever committed to it. A directory that has its FORMAT file
-//! but not its database has lost data. It is never silently created again, because the replica
-//! would come up empty without knowing that it forgot acknowledged writes.
+//! A rejected directory is left unchanged. An interrupted creation is repeated, because nothing was
+//! committed yet. A directory with a FORMAT file but no database has lost data. It is never
+//! silently recreated, because the replica would start empty, unaware that it lost acknowledged
+//! writes.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -30,21 +30,20 @@ const FORMAT_DRAFT: &str = "FORMAT.new";
 const DATABASE: &str = "db";
 /// The name of the only file that the caller may put into a data directory before its first use.
 pub const START_FILE: &str = "START";
-/// The beginning of the FORMAT file of every build, also of version 0.1.0.
+/// The prefix of the FORMAT file in every version.
 const FORMAT_START: &str = "quorate data directory, ";
-/// The rest of its first line has these words before the format, before the level, and before the
-/// first version that reads the level. They never change, because every version must be able to
-/// say which version the directory needs.
+/// The labels that precede the format, the feature level, and the first version that supports this
+/// level. They never change, so that every version can report which version a directory requires.
 const FORMAT_WORDS: [&str; 3] = ["format ", ", level ", ", since version "];
 /// The maximum size of a FORMAT file. A longer file was not written by Quorate.
 const FORMAT_BYTES_MAX: u64 = 256;
 
-/// The data that the caller can read. Any other data directory is rejected.
+/// The data versions that the caller can read. Any other data directory is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SupportedVersions {
-    /// The number of the format of all rows. A new directory gets this number.
+    /// The row format number, which is also written to new directories.
     pub format: u32,
-    /// The newest level that the caller knows.
+    /// The highest feature level that the caller supports.
     pub max_feature_level: u32,
 }
 
@@ -65,7 +64,7 @@ pub enum OpenError {
         /// The process that uses it, if known.
         pid: Option<u32>,
     },
-    /// The directory has a later level than this version knows. Nothing was changed.
+    /// The directory's feature level is newer than this version supports. Nothing was changed.
     #[error(
         "data directory {} has feature level {found}, but this version supports up to {newest}; \
          install version {since} or later",
@@ -74,14 +73,14 @@ pub enum OpenError {
     FeatureLevel {
         /// The directory.
         dir: PathBuf,
-        /// Its level.
+        /// The directory's feature level.
         found: u32,
-        /// The newest level that this version knows.
+        /// The highest feature level that this version supports.
         newest: u32,
-        /// The first version that knows the level of the directory.
+        /// The first version that supports the directory's feature level.
         since: String,
     },
-    /// The directory has another format than this build. Nothing was changed.
+    /// The directory's format differs from this build's. Nothing was changed.
     #[error(
         "incompatible data directory {} ({found}, expected format {format}); migrate to a new \
          cluster with `quorate backup create` or `quorate export` (old binary), then `quorate \
@@ -129,7 +128,7 @@ pub enum OpenError {
         doing: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// RocksDB could not open the database. It may have started to recover it.
@@ -137,12 +136,12 @@ pub enum OpenError {
     Database {
         /// The directory of the database.
         path: PathBuf,
-        /// The message of RocksDB.
+        /// The error message from RocksDB.
         reason: String,
     },
 }
 
-/// Makes an [`OpenError::Io`] from an error of the operating system.
+/// Returns a function that wraps an I/O error in [`OpenError::Io`].
 pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OpenError {
     let path = path.to_owned();
     move |source| OpenError::Io {
@@ -152,12 +151,12 @@ pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error)
     }
 }
 
-/// The state of a directory before anything is done.
+/// The state in which a directory was found.
 #[derive(PartialEq, Eq, Debug)]
 enum State {
-    /// A complete directory of this level, which this version knows.
+    /// A fully initialized directory with this supported feature level.
     Complete(u32),
-    /// Nothing, or the remains of an interrupted creation.
+    /// A missing or empty directory, or the remains of an interrupted creation.
     Fresh,
 }
 
@@ -168,36 +167,36 @@ pub(crate) struct Directory {
     dir: PathBuf,
     /// Whether the database must still be created.
     fresh: bool,
-    /// The format in its FORMAT file.
+    /// The format number in the FORMAT file.
     format: u32,
-    /// The level in its FORMAT file.
+    /// The feature level in the FORMAT file.
     level: u32,
     /// The lock is held while this file is open.
     _lock: File,
 }
 
 impl Directory {
-    /// Locks the directory for this process. Creates the directory if it does not exist, and starts
-    /// a new one if it is empty.
-    pub(crate) fn claim(dir: &Path, readable: SupportedVersions) -> Result<Directory, OpenError> {
+    /// Locks the directory for this process. Creates it if it is missing, and starts initializing
+    /// it if it is empty.
+    pub(crate) fn claim(dir: &Path, supported: SupportedVersions) -> Result<Directory, OpenError> {
         // Inspect the directory before it is locked as well as after, because creating the lock
         // file would already change it.
-        inspect(dir, readable)?;
-        make(dir)?;
+        inspect(dir, supported)?;
+        create_private_dir(dir)?;
         let lock = take_lock(dir)?;
-        let state = inspect(dir, readable)?;
+        let state = inspect(dir, supported)?;
         let directory = Directory {
             dir: dir.to_owned(),
             fresh: state == State::Fresh,
-            format: readable.format,
+            format: supported.format,
             level: match state {
                 State::Complete(level) => level,
                 State::Fresh => FeatureLevel::FIRST.number,
             },
             _lock: lock,
         };
-        // On a full disk the lock still holds. Only the error message of the next process lacks the
-        // id.
+        // A full disk is tolerated: the lock still holds, and another process's "in use" error
+        // merely lacks the process id.
         match write_pid(&directory._lock) {
             Err(error) if !is_transient(&error.to_string()) => {
                 return Err(failed("write", &dir.join(LOCK_FILE))(error));
@@ -205,7 +204,7 @@ impl Directory {
             _ => {}
         }
         if directory.fresh {
-            directory.draft_format(FeatureLevel::FIRST)?;
+            directory.write_temporary_format(FeatureLevel::FIRST)?;
         }
         Ok(directory)
     }
@@ -240,14 +239,15 @@ impl Directory {
     /// See [`quorate_storage::Storage::mark_feature_level`].
     pub(crate) fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), OpenError> {
         if level.number > self.level {
-            self.draft_format(level)?;
+            self.write_temporary_format(level)?;
             self.complete()?;
             self.level = level.number;
         }
         Ok(())
     }
 
-    /// Syncs the log files of the database, as far as the operating system can tell.
+    /// Syncs the database's WAL files. Only as reliable as the operating system's report of
+    /// success.
     pub(crate) fn sync_logs(&self) -> Result<(), OpenError> {
         let database = self.database();
         for path in files::list(&database, "log").map_err(failed("read", &database))? {
@@ -258,7 +258,7 @@ impl Directory {
         Ok(())
     }
 
-    fn draft_format(&self, level: FeatureLevel) -> Result<(), OpenError> {
+    fn write_temporary_format(&self, level: FeatureLevel) -> Result<(), OpenError> {
         let draft = self.dir.join(FORMAT_DRAFT);
         let write = || {
             let mut file = File::create(&draft)?;
@@ -275,8 +275,8 @@ impl Directory {
     }
 }
 
-/// Inspects the directory without a change to it.
-fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> {
+/// Determines the directory's state without modifying it.
+fn inspect(dir: &Path, supported: SupportedVersions) -> Result<State, OpenError> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Fresh),
@@ -291,16 +291,16 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
     let has = |name: &str| names.iter().any(|n| n == name);
 
     if has(FORMAT_FILE) {
-        let found = read_format(dir, FORMAT_FILE, readable.format)?;
+        let found = read_format(dir, FORMAT_FILE, supported.format)?;
         let (level, since) = found.ok_or_else(|| OpenError::Corrupt {
             dir: dir.to_owned(),
             what: "invalid FORMAT file".to_owned(),
         })?;
-        if level > readable.max_feature_level {
+        if level > supported.max_feature_level {
             return Err(OpenError::FeatureLevel {
                 dir: dir.to_owned(),
                 found: level,
-                newest: readable.max_feature_level,
+                newest: supported.max_feature_level,
                 since,
             });
         }
@@ -315,7 +315,7 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
         return Ok(State::Complete(level));
     }
 
-    // That file is written only once the directory is complete.
+    // LAST_RUN is written only once the directory is complete, so FORMAT must have existed.
     if dir.join(DATABASE).join(files::LAST_RUN).exists() {
         return Err(OpenError::Corrupt {
             dir: dir.to_owned(),
@@ -325,8 +325,8 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
 
     // `lost+found` exists if the directory is the root of a file system.
     let mut known_names = vec![LOCK_FILE, FORMAT_DRAFT, START_FILE, "lost+found"];
-    if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, readable.format)?.is_some() {
-        // The draft is on disk before the creation of the database starts.
+    if has(FORMAT_DRAFT) && read_format(dir, FORMAT_DRAFT, supported.format)?.is_some() {
+        // FORMAT.new is synced before the database is created.
         known_names.push(DATABASE);
     }
     match names
@@ -341,8 +341,8 @@ fn inspect(dir: &Path, readable: SupportedVersions) -> Result<State, OpenError> 
     }
 }
 
-/// The level that a FORMAT file names, and the first version that reads it. `None` if Quorate did
-/// not write the whole file.
+/// Parses a FORMAT file into its feature level and the first version that supports that level.
+/// Returns `None` if the file is incomplete or was not written by Quorate.
 ///
 /// # Errors
 /// [`OpenError::Format`] if the file does not name `format`.
@@ -372,31 +372,30 @@ fn read_format(dir: &Path, name: &str, format: u32) -> Result<Option<(u32, Strin
     }))
 }
 
-/// Creates the directory and its parents if they do not exist, and syncs each new one into its
-/// parent. Only the owner may enter the directory itself, because it contains all values
-/// unencrypted.
-fn make(dir: &Path) -> Result<(), OpenError> {
-    let missing = dir
+/// Creates the directory and any missing parents, and syncs their directory entries. Only the owner
+/// may access the directory itself, because it contains all values unencrypted.
+fn create_private_dir(dir: &Path) -> Result<(), OpenError> {
+    let missing: Vec<&Path> = dir
         .ancestors()
-        .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists());
-    let missing: Vec<&Path> = missing.collect();
-    if let Some(above) = dir.parent() {
-        std::fs::create_dir_all(above).map_err(failed("create", above))?;
+        .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+        .collect();
+    if let Some(parent) = dir.parent() {
+        std::fs::create_dir_all(parent).map_err(failed("create", parent))?;
     }
-    // With `recursive`, an existing directory is no error, and keeps its mode.
+    // With `recursive`, an existing directory is not an error, and keeps its mode.
     let mut private = DirBuilder::new();
     private.recursive(true).mode(0o700);
     private.create(dir).map_err(failed("create", dir))?;
-    for made in missing {
-        match made.parent() {
-            Some(above) if !above.as_os_str().is_empty() => sync_dir(above)?,
+    for created in missing {
+        match created.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent)?,
             _ => sync_dir(Path::new("."))?,
         }
     }
     Ok(())
 }
 
-/// Syncs a directory. Its entries are on disk only after that.
+/// Syncs a directory, which makes its entries durable.
 fn sync_dir(dir: &Path) -> Result<(), OpenError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
@@ -412,7 +411,7 @@ fn take_lock(dir: &Path) -> Result<File, OpenError> {
         Ok(()) => Ok(file),
         Err(error) if error == rustix::io::Errno::WOULDBLOCK => {
             let mut text = String::new();
-            // The holder may not have written its id yet. The message then does without it.
+            // The holder may not have written its process id yet. The error then omits it.
             let _ = Read::by_ref(&mut file).take(32).read_to_string(&mut text);
             Err(OpenError::InUse {
                 dir: dir.to_owned(),
@@ -423,7 +422,7 @@ fn take_lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Writes the id of this process into the lock file, for the error message of the next process.
+/// Writes the process id into the lock file, for another process's "in use" error.
 fn write_pid(mut file: &File) -> io::Result<()> {
     file.set_len(0)?;
     file.write_all(format!("{}\n", std::process::id()).as_bytes())
@@ -436,13 +435,13 @@ mod tests {
     use super::*;
 
     /// Every file below `dir`, with its content.
-    fn tree(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    fn read_tree(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         let mut found = Vec::new();
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 found.push((path.clone(), Vec::new()));
-                found.extend(tree(&path));
+                found.extend(read_tree(&path));
             } else {
                 found.push((path.clone(), std::fs::read(&path).unwrap()));
             }
@@ -460,15 +459,15 @@ mod tests {
         Directory::claim(dir, READABLE)
     }
 
-    /// Returns the error, after a check that nothing was changed.
-    fn rejection(dir: &Path) -> OpenError {
-        let before = tree(dir);
+    /// Asserts that `dir` is rejected without being modified, and returns the error.
+    fn expect_rejection(dir: &Path) -> OpenError {
+        let before = read_tree(dir);
         let error = claim(dir).expect_err("it must be rejected");
-        assert_eq!(tree(dir), before, "{error}");
+        assert_eq!(read_tree(dir), before, "{error}");
         error
     }
 
-    fn complete(dir: &Path) {
+    fn initialize(dir: &Path) {
         let mut directory = claim(dir).unwrap();
         assert!(directory.is_fresh());
         std::fs::create_dir_all(directory.database()).unwrap();
@@ -480,7 +479,7 @@ mod tests {
     fn a_new_directory_is_created_and_can_be_opened_again() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("of/its/own");
-        complete(&dir);
+        initialize(&dir);
         let format = std::fs::read_to_string(dir.join(FORMAT_FILE)).unwrap();
         assert_eq!(
             format,
@@ -494,9 +493,9 @@ mod tests {
     #[test]
     fn a_directory_in_use_names_its_process() {
         let temp = tempfile::tempdir().unwrap();
-        complete(temp.path());
+        initialize(temp.path());
         let held = claim(temp.path()).unwrap();
-        let message = rejection(temp.path()).to_string();
+        let message = expect_rejection(temp.path()).to_string();
         let dir = temp.path().display();
         let pid = std::process::id();
         assert_eq!(
@@ -515,30 +514,30 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("LOCK"), "").unwrap();
         std::fs::write(temp.path().join("thesis.tex"), "years").unwrap();
-        let error = rejection(temp.path());
+        let error = expect_rejection(temp.path());
         assert!(
             matches!(&error, OpenError::ForeignFiles { found, .. } if found == "thesis.tex"),
             "{error}"
         );
 
-        // A database without a draft does not come from an interrupted creation.
+        // Without FORMAT.new, a database cannot stem from an interrupted creation.
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join(DATABASE)).unwrap();
         assert!(matches!(
-            rejection(temp.path()),
+            expect_rejection(temp.path()),
             OpenError::ForeignFiles { .. }
         ));
         std::fs::write(temp.path().join(FORMAT_DRAFT), "draft of a letter").unwrap();
         assert!(matches!(
-            rejection(temp.path()),
+            expect_rejection(temp.path()),
             OpenError::ForeignFiles { .. }
         ));
     }
 
     #[test]
-    fn another_level_is_rejected() {
+    fn unsupported_feature_level_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
-        complete(temp.path());
+        initialize(temp.path());
         let next = FeatureLevel {
             number: 2,
             since: "0.3.0",
@@ -547,19 +546,19 @@ mod tests {
             .unwrap()
             .mark_feature_level(next)
             .unwrap();
-        let message = rejection(temp.path()).to_string();
+        let message = expect_rejection(temp.path()).to_string();
         assert!(message.contains("has feature level 2"), "{message}");
         assert!(
             message.contains("install version 0.3.0 or later"),
             "{message}"
         );
-        // The same if the lock file is missing, as in a copy.
+        // The result is the same without a lock file, as in a copied directory.
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
         assert!(matches!(
-            rejection(temp.path()),
+            expect_rejection(temp.path()),
             OpenError::FeatureLevel { .. }
         ));
-        // A version that knows both levels never lowers it.
+        // A version that supports both feature levels never lowers the directory's level.
         let both = SupportedVersions {
             max_feature_level: next.number,
             ..READABLE
@@ -568,7 +567,7 @@ mod tests {
         directory.mark_feature_level(FeatureLevel::FIRST).unwrap();
         drop(directory);
         assert!(matches!(
-            rejection(temp.path()),
+            expect_rejection(temp.path()),
             OpenError::FeatureLevel { .. }
         ));
     }
@@ -576,7 +575,7 @@ mod tests {
     #[test]
     fn every_other_format_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
-        complete(temp.path());
+        initialize(temp.path());
         std::fs::remove_file(temp.path().join(LOCK_FILE)).unwrap();
         for found in [
             "format 4",
@@ -588,7 +587,7 @@ mod tests {
         ] {
             let line = format!("{FORMAT_START}{found}\n");
             std::fs::write(temp.path().join(FORMAT_FILE), line).unwrap();
-            let message = rejection(temp.path()).to_string();
+            let message = expect_rejection(temp.path()).to_string();
             assert!(message.contains(found), "{message}");
             assert!(message.contains("quorate export"), "{message}");
         }
@@ -597,15 +596,18 @@ mod tests {
     #[test]
     fn a_lost_database_is_not_replaced_by_an_empty_one() {
         let temp = tempfile::tempdir().unwrap();
-        complete(temp.path());
+        initialize(temp.path());
         std::fs::remove_dir_all(temp.path().join(DATABASE)).unwrap();
-        let error = rejection(temp.path());
+        let error = expect_rejection(temp.path());
         assert!(
             error.to_string().contains("database not found in db/"),
             "{error}"
         );
         std::fs::write(temp.path().join(FORMAT_FILE), "").unwrap();
-        assert!(matches!(rejection(temp.path()), OpenError::Corrupt { .. }));
+        assert!(matches!(
+            expect_rejection(temp.path()),
+            OpenError::Corrupt { .. }
+        ));
     }
 
     #[test]
@@ -617,9 +619,9 @@ mod tests {
         let directory = claim(temp.path()).unwrap();
         assert!(directory.is_fresh());
         std::fs::create_dir_all(directory.database()).unwrap();
-        drop(directory); // interrupted in the database
+        drop(directory); // interrupted while creating the database
         assert!(claim(temp.path()).unwrap().is_fresh());
-        // The draft is written before any database, so a torn draft means that there is none.
+        // FORMAT.new is written before the database, so a torn one means that no database exists.
         std::fs::remove_dir(temp.path().join(DATABASE)).unwrap();
         std::fs::write(temp.path().join(FORMAT_DRAFT), FORMAT_START).unwrap();
         assert!(claim(temp.path()).unwrap().is_fresh());

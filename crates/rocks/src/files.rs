@@ -7,7 +7,7 @@ use quorate_storage::Family;
 use rocksdb::{ColumnFamily, DB};
 
 use crate::column;
-use crate::space::number;
+use crate::space::numeric_property;
 
 /// The only file in the database directory that is not RocksDB's (see `integrity::last_run`).
 pub(crate) const LAST_RUN: &str = "LAST_RUN";
@@ -50,12 +50,12 @@ pub(crate) fn data_files(db: &DB) -> io::Result<Vec<DataFile>> {
     }
     for family in Family::ALL {
         let family = column(db, family);
-        if number(db, family, "rocksdb.num-blob-files") == 0 {
+        if numeric_property(db, family, "rocksdb.num-blob-files") == 0 {
             continue;
         }
-        for line in listing(db, family)?.lines() {
-            if let Some(file_number) = field(line, "blob_file_number: ")
-                && let Some(blob_bytes) = field(line, "total_blob_bytes: ")
+        for line in sstables_listing(db, family)?.lines() {
+            if let Some(file_number) = number_after(line, "blob_file_number: ")
+                && let Some(blob_bytes) = number_after(line, "total_blob_bytes: ")
             {
                 files.push(DataFile {
                     path: db.path().join(format!("{file_number:06}.blob")),
@@ -71,23 +71,24 @@ pub(crate) fn data_files(db: &DB) -> io::Result<Vec<DataFile>> {
 pub(crate) fn flushed_sequence(db: &DB) -> io::Result<u64> {
     let mut highest = 0;
     for family in Family::ALL {
-        for line in listing(db, column(db, family))?.lines() {
+        for line in sstables_listing(db, column(db, family))?.lines() {
             // A table's line starts with `NUMBER:BYTES[LOWEST .. HIGHEST]`.
-            highest = highest.max(field(line, " .. ").unwrap_or(0));
+            highest = highest.max(number_after(line, " .. ").unwrap_or(0));
         }
     }
     Ok(highest)
 }
 
-/// Describes a family's files. The C interface has blob files and sequence numbers only as text.
-fn listing(db: &DB, family: &ColumnFamily) -> io::Result<String> {
+/// Returns RocksDB's text listing of a column family's files. The C API exposes blob files and
+/// sequence numbers in no other form.
+fn sstables_listing(db: &DB, family: &ColumnFamily) -> io::Result<String> {
     db.property_value_cf(family, "rocksdb.sstables")
         .map(Option::unwrap_or_default)
         .map_err(io::Error::other)
 }
 
 /// Parses the number that follows `label`.
-fn field(line: &str, label: &str) -> Option<u64> {
+fn number_after(line: &str, label: &str) -> Option<u64> {
     line.split_once(label)?
         .1
         .split([' ', ']'])
@@ -99,14 +100,14 @@ fn field(line: &str, label: &str) -> Option<u64> {
 /// Returns the path of the MANIFEST that the CURRENT file names, or `None` if it names none.
 pub(crate) fn current_manifest(dir: &Path) -> io::Result<Option<PathBuf>> {
     let current = fs::read(dir.join("CURRENT"))?;
-    let file_number = field(String::from_utf8_lossy(&current).trim_end(), "MANIFEST-");
+    let file_number = number_after(String::from_utf8_lossy(&current).trim_end(), "MANIFEST-");
     Ok(file_number.map(|number| dir.join(format!("MANIFEST-{number:06}"))))
 }
 
 /// Whether recovery still needs this WAL file, because a family has not flushed its contents.
 pub(crate) fn is_wal_needed(db: &DB, wal: &Path) -> bool {
     let meta = column(db, Family::Meta);
-    file_number(wal) >= Some(number(db, meta, "rocksdb.min-log-number-to-keep"))
+    file_number(wal) >= Some(numeric_property(db, meta, "rocksdb.min-log-number-to-keep"))
 }
 
 /// Lists the numbered files with this extension, oldest first.

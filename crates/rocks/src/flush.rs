@@ -1,11 +1,11 @@
-//! Flushes that make the write-ahead log unnecessary.
+//! Memtable flushes, after which recovery no longer needs the existing WAL files.
 
 use quorate_storage::Family;
 use rocksdb::{DB, Error, FlushOptions};
 
 use crate::column;
 use crate::files::{self, is_wal_needed};
-use crate::space::number;
+use crate::space::numeric_property;
 
 /// Starts a new WAL file, flushes all memtables, and waits for the flush.
 pub(crate) fn flush_all(db: &DB) -> Result<(), Error> {
@@ -19,7 +19,7 @@ pub(crate) fn flush_and_stop(db: &DB) -> Result<(), Error> {
     for family in Family::ALL {
         let family = column(db, family);
         // A manual flush waits while it could cause a write stall.
-        if number(db, family, "rocksdb.estimate-pending-compaction-bytes") > 0 {
+        if numeric_property(db, family, "rocksdb.estimate-pending-compaction-bytes") > 0 {
             db.set_options_cf(family, &[("disable_auto_compactions", "true")])?;
         }
     }

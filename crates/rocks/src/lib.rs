@@ -81,8 +81,8 @@ pub use transient::is_transient;
 ///
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();
-/// let (tell, events) = channel();
-/// let on_event = Box::new(move |event| drop(tell.send(event)));
+/// let (sender, events) = channel();
+/// let on_event = Box::new(move |event| drop(sender.send(event)));
 /// let readable = SupportedVersions { format: 1, max_feature_level: 1 };
 /// let options = RocksOptions::default();
 /// let mut rocks = Rocks::open(dir, readable, options, &|loss| panic!("{loss:?}"), on_event)?;
@@ -90,7 +90,7 @@ pub use transient::is_transient;
 /// let mut batch = Batch::new();
 /// batch.put(Family::Records, "milk", "2 litres");
 /// let seq = rocks.commit(batch, DurabilityLevel::Synced);
-/// assert!(rocks.submit().is_none()); // the outcome is reported
+/// assert!(rocks.submit().is_none()); // the outcome arrives as an event
 /// while let CommitEvent::Durable(durable_up_to) = events.recv()? {
 ///     rocks.advance(durable_up_to);
 ///     if durable_up_to.synced >= seq {
@@ -111,10 +111,10 @@ pub struct Rocks {
     submitted: CommitSeq,
     written: CommitSeq,
     synced: CommitSeq,
-    /// Writes without the committer. `None` under [`Durability::Fsync`], because every write needs
-    /// a sync there.
+    /// The log for writes that bypass the committer. `None` under [`Durability::Fsync`], where
+    /// every write needs a sync.
     direct_log: Option<RocksLog>,
-    /// Whether a write failed here. Nothing is written after that.
+    /// Whether `submit` has reported a failure. Nothing is written after that.
     failed: bool,
     /// The reason why the database was opened read-only. The next [`Storage::submit`] reports it.
     read_only: Option<String>,
@@ -130,8 +130,8 @@ pub struct Rocks {
     directory: Directory,
 }
 
-/// Maximum bytes in one write without the committer. A larger write would block the core's thread
-/// for some milliseconds.
+/// The maximum size of a write that bypasses the committer. A larger one would block the event loop
+/// for several milliseconds.
 const DIRECT_WRITE_BYTES_MAX: usize = 1 << 20;
 
 impl Rocks {
@@ -151,12 +151,12 @@ impl Rocks {
     /// See [`OpenError`], which also says in which state each error leaves the directory.
     pub fn open(
         dir: &Path,
-        readable: SupportedVersions,
+        supported: SupportedVersions,
         options: RocksOptions,
         on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
-        let mut directory = Directory::claim(dir, readable)?;
+        let mut directory = Directory::claim(dir, supported)?;
         let path = directory.database();
         let recovery = if !directory.is_fresh() {
             verify(&directory, &options, on_loss)?.recovery
@@ -196,12 +196,12 @@ impl Rocks {
     /// See [`OpenError`]. A directory without a database is rejected.
     pub fn open_read_only(
         dir: &Path,
-        readable: SupportedVersions,
+        supported: SupportedVersions,
         options: RocksOptions,
         on_loss: &dyn Fn(&DataLoss) -> io::Result<()>,
         reason: String,
     ) -> Result<Rocks, OpenError> {
-        let directory = Directory::claim(dir, readable)?;
+        let directory = Directory::claim(dir, supported)?;
         directory.sync_logs()?;
         let db = verify(&directory, &options, on_loss)?.db;
         let mut rocks = Rocks::start(db, directory, None, Durability::Fsync, Box::new(|_| ()))?;
@@ -254,13 +254,14 @@ impl Rocks {
         })
     }
 
-    /// Lets [`Storage::prefetch`] read rows on up to 32 threads. Without this call, it does
-    /// nothing.
+    /// Lets [`Storage::prefetch`] read rows on up to 32 threads. Until this is called, prefetching
+    /// is a no-op.
     ///
-    /// `on_prefetched` is called on one of these threads whenever a ticket is done. It should pass
-    /// the event on and return, and must not panic.
+    /// `on_prefetched` is called on one of these threads whenever a prefetch completes. It should
+    /// forward the event and return, and must not panic.
     pub fn enable_prefetch(&mut self, on_prefetched: Box<dyn Fn() + Send + Sync>) {
-        let (db, times) = (Arc::clone(&self.db), Arc::clone(&self.times));
+        let db = Arc::clone(&self.db);
+        let times = Arc::clone(&self.times);
         self.readers = Some(ReaderPool::new(db, times, self.counters(), on_prefetched));
     }
 
@@ -300,13 +301,16 @@ impl Rocks {
     /// now.
     fn write_directly(&mut self) -> Option<CommitEvent> {
         let direct_log = self.direct_log.as_mut()?;
-        let is_first = self.submitted <= self.written;
+        let is_committer_idle = self.submitted <= self.written;
         // Only the committer starts the compactions that follow a range delete.
         let needs_committer = |queued: &QueuedBatch| {
             queued.level == DurabilityLevel::Synced || queued.batch.ops().any(Op::is_range)
         };
         let bytes: usize = self.pending.iter().map(|q| q.batch.size_bytes()).sum();
-        if !is_first || bytes > DIRECT_WRITE_BYTES_MAX || self.pending.iter().any(needs_committer) {
+        if !is_committer_idle
+            || bytes > DIRECT_WRITE_BYTES_MAX
+            || self.pending.iter().any(needs_committer)
+        {
             return None;
         }
         match direct_log.write_without_waiting(&self.pending) {
@@ -326,7 +330,7 @@ impl Rocks {
         }))
     }
 
-    /// The counters of this database. The returned handle stays current.
+    /// Returns a shared handle to the database's live counters.
     pub fn counters(&self) -> Arc<Counters> {
         Arc::clone(&self.counters)
     }
@@ -374,7 +378,7 @@ fn column(db: &DB, family: Family) -> &ColumnFamily {
         .expect("every family is opened with the database")
 }
 
-/// Looks up a row in the database, and measures the time.
+/// Looks up a row in the database, and records the read latency.
 fn lookup<'a>(
     db: &'a DB,
     times: &ReadLatencyTracker,
@@ -389,7 +393,7 @@ fn lookup<'a>(
     found
 }
 
-/// Returns an iterator at the first row of a range in the database, and measures the time.
+/// Returns an iterator positioned at the first row of a range, and records the seek latency.
 fn seek<'a>(
     db: &'a DB,
     times: &ReadLatencyTracker,
@@ -397,7 +401,7 @@ fn seek<'a>(
     range: RowRange<'_>,
 ) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
-    // The core repeats scans of these families, often without prefetch.
+    // The event loop scans these column families repeatedly, often without prefetching.
     let is_repeated = matches!(family, Family::Meta | Family::Vnodes | Family::Purged);
     options.fill_cache(range.is_hot || is_repeated);
     if let Some(to) = range.to {
@@ -419,7 +423,7 @@ fn seek<'a>(
 
 /// Converts the error of a failed read. `key` is the one that was read. For a scan, the failure is
 /// at or after `key`.
-fn unreadable(family: Family, key: &[u8], error: rocksdb::Error) -> StorageError {
+fn read_error(family: Family, key: &[u8], error: rocksdb::Error) -> StorageError {
     match error.kind() {
         ErrorKind::Corruption => StorageError::Corrupt {
             family,
@@ -442,7 +446,7 @@ impl Storage for Rocks {
         // file that could contain the key, or excluded the file by its filter.
         match lookup(&self.db, &self.times, family, key) {
             Ok(value) => Ok(value.map(|value| self.reads.count(Bytes::copy_from_slice(&value)))),
-            Err(error) => Err(unreadable(family, key, error)),
+            Err(error) => Err(read_error(family, key, error)),
         }
     }
 
@@ -459,13 +463,13 @@ impl Storage for Rocks {
             return Ok(());
         }
         let mut stored = seek(&self.db, &self.times, family, range);
-        let fresh = self.overlay.range(family, from, to);
-        let fresh: Box<dyn Iterator<Item = _>> = if reverse {
-            Box::new(fresh.rev())
+        let unwritten = self.overlay.range(family, from, to);
+        let unwritten: Box<dyn Iterator<Item = _>> = if reverse {
+            Box::new(unwritten.rev())
         } else {
-            Box::new(fresh)
+            Box::new(unwritten)
         };
-        let mut fresh = fresh.peekable();
+        let mut unwritten = unwritten.peekable();
         let step = |stored: &mut DBRawIterator<'_>| {
             if reverse {
                 stored.prev()
@@ -473,12 +477,15 @@ impl Storage for Rocks {
                 stored.next()
             }
         };
-        // The key of the last entry. A failure applies to the entry after it.
+        // The last key visited. A read error refers to the entry after it.
         let mut last = from.to_vec();
-        let deleted = Vec::from_iter(self.overlay.deleted_from(family, from));
+        let deleted: Vec<_> = self.overlay.range_deletes_after(family, from).collect();
         while let Some((key, value)) = stored.item() {
             // An unwritten range delete may cover millions of entries, so seek past them.
-            if let Some(range) = deleted.iter().find(|one| one.start <= key && one.end > key) {
+            if let Some(range) = deleted
+                .iter()
+                .find(|range| range.start <= key && range.end > key)
+            {
                 if !reverse {
                     stored.seek(&range.end);
                 } else if range.start == key {
@@ -488,14 +495,14 @@ impl Storage for Rocks {
                 }
                 continue;
             }
-            let comes_first = |fresh: &Bytes| {
+            let comes_first = |unwritten: &Bytes| {
                 if reverse {
-                    fresh.as_ref() >= key
+                    unwritten.as_ref() >= key
                 } else {
-                    fresh.as_ref() <= key
+                    unwritten.as_ref() <= key
                 }
             };
-            let next = match fresh.next_if(|(fresh_key, _)| comes_first(fresh_key)) {
+            let next = match unwritten.next_if(|(unwritten_key, _)| comes_first(unwritten_key)) {
                 None => {
                     last.clear();
                     last.extend_from_slice(key);
@@ -505,12 +512,12 @@ impl Storage for Rocks {
                     }
                     next
                 }
-                Some((fresh_key, fresh_value)) => {
-                    if fresh_key.as_ref() == key {
+                Some((unwritten_key, unwritten_value)) => {
+                    if unwritten_key.as_ref() == key {
                         step(&mut stored); // the overlay has a newer value
                     }
-                    match fresh_value {
-                        Some(value) => visitor(fresh_key, value),
+                    match unwritten_value {
+                        Some(value) => visitor(unwritten_key, value),
                         None => ControlFlow::Continue(()),
                     }
                 }
@@ -522,8 +529,8 @@ impl Storage for Rocks {
         // The iterator stopped: either it reached the end, or a read failed.
         stored
             .status()
-            .map_err(|error| unreadable(family, &last, error))?;
-        for (key, value) in fresh {
+            .map_err(|error| read_error(family, &last, error))?;
+        for (key, value) in unwritten {
             if let Some(value) = value
                 && visitor(key, value).is_break()
             {
@@ -556,7 +563,7 @@ impl Storage for Rocks {
                 snapshot.is_none_or(|snapshot| is_cached_and(&snapshot, &|_| true))
             })
         };
-        wanted.retain(|one| match one {
+        wanted.retain(|target| match target {
             PrefetchTarget::Row(row) => !is_cached(row),
             // Ranges are not probed, because that would cost as much as reading them.
             PrefetchTarget::Range(_) => true,
@@ -574,7 +581,7 @@ impl Storage for Rocks {
         if self.failed {
             return self.last;
         }
-        self.overlay.note(self.last, &batch);
+        self.overlay.insert_batch(self.last, &batch);
         self.pending.push(QueuedBatch {
             seq: self.last,
             batch,
@@ -643,7 +650,7 @@ impl Storage for Rocks {
                 .property_int_value_cf(column(&self.db, family), property);
             value.ok().flatten().unwrap_or(0)
         };
-        let of_all = |property| {
+        let per_family = |property| {
             Family::ALL
                 .map(|family| number(family, property))
                 .into_iter()
@@ -657,12 +664,12 @@ impl Storage for Rocks {
         });
         Stats {
             level0_files: level0_files.max().unwrap_or(0),
-            compaction_debt_bytes: of_all("rocksdb.estimate-pending-compaction-bytes").sum(),
+            compaction_debt_bytes: per_family("rocksdb.estimate-pending-compaction-bytes").sum(),
             has_write_stall: is_set("rocksdb.actual-delayed-write-rate")
                 || is_set("rocksdb.is-write-stopped"),
             sync_time: self.counters.sync_time(),
             records_estimate: number(Family::Records, "rocksdb.estimate-num-keys"),
-            write_buffer_bytes: of_all("rocksdb.size-all-mem-tables").sum(),
+            write_buffer_bytes: per_family("rocksdb.size-all-mem-tables").sum(),
             // All families share one cache.
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
             reads_hang: self.readers.as_ref().is_some_and(ReaderPool::reads_hang),

@@ -16,13 +16,13 @@ use crate::physical_purge::PhysicalPurge;
 use crate::range_tombstones::RangeTombstones;
 use crate::space::SpaceReclaimer;
 
-/// The database, as the committer uses it.
+/// The RocksDB implementation of [`Log`].
 pub(crate) struct RocksLog {
     db: Arc<DB>,
     counters: Arc<Counters>,
     synced: WriteOptions,
     unsynced: WriteOptions,
-    /// No sync. RocksDB rejects the write if it would have to wait.
+    /// Options for an unsynced write that fails instead of blocking on a write stall.
     no_wait: WriteOptions,
     /// `None` if the database is read-only, or if the committer does not own this log.
     files: Option<LiveFiles>,
@@ -67,10 +67,17 @@ impl RocksLog {
         batches: &[QueuedBatch],
     ) -> Result<bool, String> {
         let began = Instant::now();
-        match self.db.write_opt(self.joined(batches), &self.no_wait) {
+        match self
+            .db
+            .write_opt(self.to_write_batch(batches), &self.no_wait)
+        {
             Ok(()) => {
-                self.counters
-                    .wrote(batches.len(), size_of(batches), false, began.elapsed());
+                self.counters.record_write(
+                    batches.len(),
+                    total_bytes(batches),
+                    false,
+                    began.elapsed(),
+                );
                 Ok(true)
             }
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
@@ -78,9 +85,9 @@ impl RocksLog {
         }
     }
 
-    fn joined(&self, batches: &[QueuedBatch]) -> WriteBatch {
+    fn to_write_batch(&self, batches: &[QueuedBatch]) -> WriteBatch {
         let columns = Family::ALL.map(|family| column(&self.db, family));
-        let mut joined = WriteBatch::with_capacity_bytes(size_of(batches));
+        let mut joined = WriteBatch::with_capacity_bytes(total_bytes(batches));
         for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
             let column = columns[op.family as usize];
             match &op.kind {
@@ -98,13 +105,13 @@ impl Log for RocksLog {
         let options = if sync { &self.synced } else { &self.unsynced };
         let began = Instant::now();
         self.db
-            .write_opt(self.joined(batches), options)
+            .write_opt(self.to_write_batch(batches), options)
             .map_err(rocksdb::Error::into_string)?;
         self.counters
-            .wrote(batches.len(), size_of(batches), sync, began.elapsed());
+            .record_write(batches.len(), total_bytes(batches), sync, began.elapsed());
         let ops = batches.iter().flat_map(|queued| queued.batch.ops());
         for op in ops.filter(|op| op.is_range()) {
-            self.range_tombstones.note(op.family);
+            self.range_tombstones.record_range_delete(op.family);
         }
         Ok(())
     }
@@ -114,7 +121,7 @@ impl Log for RocksLog {
         self.db
             .flush_wal(true)
             .map_err(rocksdb::Error::into_string)?;
-        self.counters.synced(began.elapsed());
+        self.counters.record_sync(began.elapsed());
         Ok(())
     }
 
@@ -139,12 +146,12 @@ impl Log for RocksLog {
 
     fn free_space(&mut self, disk: DiskSpace) {
         self.purge.advance(disk);
-        let is_purging = self.purge.collects_blobs();
+        let is_purging = self.purge.needs_blob_rewrite();
         self.space.free(&self.db, disk, is_purging);
         self.range_tombstones.compact(disk);
     }
 }
 
-fn size_of(batches: &[QueuedBatch]) -> usize {
+fn total_bytes(batches: &[QueuedBatch]) -> usize {
     batches.iter().map(|queued| queued.batch.size_bytes()).sum()
 }

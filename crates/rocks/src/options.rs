@@ -23,19 +23,19 @@ pub enum Durability {
 pub struct RocksOptions {
     /// When a batch counts as written. [`Durability::Fsync`] by default.
     pub durability: Durability,
-    /// Memory for the cache of data that was read, with filters and indexes, in bytes. 64 MiB by
-    /// default. It is allocated as the cache fills.
+    /// The size of the block cache, including filters and indexes, in bytes. 64 MiB by default.
+    /// Memory is allocated as the cache fills.
     pub block_cache_bytes: usize,
-    /// Memory for writes that are on disk only in the log, over all families, in bytes. 256 MiB by
-    /// default. It is allocated as the buffers fill. Below about 4 MiB, the many small files of the
-    /// flushes cost more than the memory saved is worth. The sizes of logs and levels follow from
-    /// it. So it also decides how long the start after a crash takes.
+    /// The total size of the memtables of all column families, in bytes. 256 MiB by default. Memory
+    /// is allocated as they fill. Below about 4 MiB, the many small flushed files outweigh the
+    /// memory saved. The WAL and level sizes derive from this value, so it also determines the
+    /// recovery time after a crash.
     pub write_buffer_bytes: usize,
     /// The size of the files that compactions write, in bytes. 64 MiB by default. A compaction
     /// commonly needs free disk space for a dozen of them.
     pub file_bytes: usize,
-    /// The maximum number of compactions at one time. 1 by default. RocksDB runs more than one only
-    /// while it is behind.
+    /// The maximum number of concurrent compactions. 1 by default. RocksDB runs more than one only
+    /// while it has a backlog.
     pub compactions_max: usize,
     /// The number of databases in this process. They share the threads for flushes and compactions.
     pub databases_in_process: usize,
@@ -58,7 +58,7 @@ impl Default for RocksOptions {
     }
 }
 
-/// The format of the data files, of RocksDB's `format_version`. Change it only with a new level.
+/// RocksDB's `format_version` for table files. Change it only with a new feature level.
 const TABLE_FORMAT: i32 = 7;
 
 /// Bits per key in the Bloom filters. Most reads before a write look for an absent key. With 10
@@ -77,14 +77,14 @@ const DELETIONS_SHARE: f64 = 0.5;
 /// The families with blob files.
 pub(crate) const BLOB_FAMILIES: [Family; 3] = [Family::Records, Family::Hints, Family::Snapshots];
 
-/// Their values of this size or more, in bytes, are stored in blob files, outside of the data
-/// blocks. A seek reads the data block of the next entry even if that entry is outside of the
-/// range. With an 8 MiB value in that block, each seek would read 8 MiB. Smaller values stay in the
-/// data blocks, because a value in a blob file costs a second read.
+/// In those families, values of at least this many bytes are stored in blob files. A seek reads the
+/// next entry's data block even if that entry is out of range, so an inline 8 MiB value would make
+/// each seek read 8 MiB. Smaller values remain inline, because a blob costs a second read.
 pub(crate) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
-/// A value that exceeds its shard of the block cache empties the shard, and is not kept. The event
-/// loop would then read it again after its prefetch. RocksDB's default is 512 KiB.
+/// The minimum size of a block cache shard (RocksDB's default is 512 KiB). A value larger than its
+/// shard evicts the whole shard and is not cached, so the event loop would read it again after its
+/// prefetch.
 const CACHE_SHARD_BYTES_MIN: usize = 64 << 20;
 
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
@@ -93,33 +93,34 @@ pub(crate) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 /// The highest rate at which flushes and compactions write.
 const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
 
-/// Writes slow down from this many files in level 0 on, and stop at 36. RocksDB's default of 20
-/// leaves too few steps in between.
+/// The level-0 file count at which writes are throttled. They stop at 36, and RocksDB's default of
+/// 20 leaves too few steps in between.
 const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 
-/// Compactions run at this much lower a priority than requests. On busy cores, each then gets about
-/// a quarter of the time of another thread. RocksDB's own choice, 19, leaves them 1.5 %, and
-/// level 0 grows for as long as the load lasts.
+/// The nice value of compaction threads. On busy cores, each gets about a quarter of a normal
+/// thread's CPU time. RocksDB's own choice, 19, leaves them 1.5 %, and level 0 then grows for as
+/// long as the load lasts.
 #[cfg(target_os = "linux")]
 const COMPACTION_NICENESS: i32 = 6;
 
-/// Gives the process this many threads for compactions.
+/// Starts `count` compaction threads with reduced priority.
 fn start_compaction_threads(count: i32) {
     let start = move || {
-        // On other systems, this would change the whole process.
+        // The nice value is per thread only on Linux. Elsewhere, this would affect the whole
+        // process.
         #[cfg(target_os = "linux")]
         let _ = rustix::process::nice(COMPACTION_NICENESS);
         if let Ok(mut env) = Env::new() {
             env.set_low_priority_background_threads(count);
         }
     };
-    // Otherwise RocksDB starts the threads of one database, with the normal priority.
+    // If spawning fails, RocksDB starts enough threads for one database, at normal priority.
     if let Ok(thread) = std::thread::Builder::new().spawn(start) {
         let _ = thread.join();
     }
 }
 
-/// How an open treats the write-ahead log. A database in use is always [`WalRecovery::Strict`].
+/// How to treat WAL damage when opening. A database in use is always [`WalRecovery::Strict`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WalRecovery {
     /// Rejects all damage, except for a short newest file. The MANIFEST tracks the synced files,
@@ -133,11 +134,11 @@ pub(crate) enum WalRecovery {
     Ignore,
 }
 
-/// Settings of the database as a whole.
+/// Returns the database-wide RocksDB options.
 pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecovery) -> Options {
     let is_chained = matches!(recovery, WalRecovery::Strict | WalRecovery::PointInTime);
-    // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
-    // the compaction debt grows. Its default is the whole rate of the rate limiter.
+    // `delayed_write_rate` applies from `LEVEL0_SLOWDOWN_FILES` on. RocksDB lowers it by a fifth
+    // whenever the compaction debt grows. By default, it would be the rate limiter's full rate.
     //
     // With `fallocate`, the first write to a new log preallocates all of it. On tmpfs, that blocked
     // the committer for up to 180 ms.
@@ -166,7 +167,7 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
     // family that is rarely written to would also keep old logs forever.
     db.set_max_total_wal_size(options.write_buffer_bytes as u64);
     db.set_max_open_files(i32::try_from(options.open_files_max.max(64)).unwrap_or(i32::MAX));
-    // One more job is for flushes.
+    // The additional background job is for flushes.
     let count = |number: usize| i32::try_from(number.max(1)).unwrap_or(i32::MAX);
     db.set_max_background_jobs(count(options.compactions_max + 1));
     if let Ok(mut env) = Env::new() {
@@ -177,14 +178,14 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
         env.set_high_priority_background_threads(count(databases));
         db.set_env(&env);
     }
-    // Write files back while they are created. Otherwise a sync of the log waits behind a whole
+    // Sync files incrementally as they are written. Otherwise a WAL sync queues behind a whole
     // flushed file.
     db.set_bytes_per_sync(1 << 20);
     db.set_wal_bytes_per_sync(1 << 20);
     // The rate limiter spreads flushes and compactions over time. It tunes itself between a
     // twentieth of the maximum and the maximum. Its period of 10 ms keeps each burst short.
     db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, 10_000, 10);
-    // Otherwise the end of a scan may free a memtable, or delete files, on the core's thread.
+    // Otherwise dropping an iterator may free a memtable or delete files on the event loop.
     db.set_avoid_unnecessary_blocking_io(true);
 
     // RocksDB's own log is for its developers. It is kept small, without periodic statistics.
@@ -196,93 +197,101 @@ pub(crate) fn database(options: &RocksOptions, create: bool, recovery: WalRecove
     db
 }
 
-/// The column families with their settings. All share one cache.
+/// Returns the descriptors of all column families, which share one block cache.
 pub(crate) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
     let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
     let mut cache = LruCacheOptions::default();
     cache.set_capacity(options.block_cache_bytes);
     cache.set_num_shard_bits(shards.ilog2() as i32);
     let cache = Cache::new_lru_cache_opts(&cache);
-    let describe = |family: Family| {
-        let mut table = BlockBasedOptions::default();
-        // Earlier versions of Quorate must be able to read these files, until the level of the
-        // cluster rises. A new version of RocksDB may have a later default.
-        table.set_format_version(TABLE_FORMAT);
-        table.set_block_cache(&cache);
-        table.set_bloom_filter(BLOOM_BITS, false);
-        // Indexes and filters count against the cache, so memory stays bounded however much is
-        // stored.
-        table.set_cache_index_and_filter_blocks(true);
-        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        // Indexes and filters are split into partitions. For a file with a million small keys, an
-        // unsplit index or filter takes a megabyte. Each cache miss would load all of it, which
-        // takes a millisecond.
-        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-        table.set_partition_filters(true);
-        table.set_metadata_block_size(4 << 10);
-        table.set_pin_top_level_index_and_filter(true);
+    Family::ALL
+        .into_iter()
+        .map(|family| family_descriptor(family, options, &cache))
+        .collect()
+}
 
-        // The blocks of a file leave the cache when a compaction has replaced the file. Otherwise,
-        // overwrites fill the whole cache with such blocks, however little data there is. With 300,
-        // RocksDB gives up on a file if fewer than 5 % of its blocks seem to be in the cache.
-        //
-        // After each range delete, the next read sorts all range tombstones of the memtable. So
-        // their number is limited. A much lower limit would fill level 0 with tiny files.
-        let mut cf = Options::default()
-            .get_options_from_string("uncache_aggressiveness=300;memtable_max_range_deletions=1000")
-            .expect("RocksDB has these options");
-        cf.set_block_based_table_factory(&table);
-        cf.set_compression_type(DBCompressionType::Lz4);
-        if family == Family::Vnodes {
-            // Every put rewrites one of a few clock rows, whose size hardly changes. By default,
-            // RocksDB adds a new entry for each version. Within a minute this memtable would be as
-            // large as that of the records, and a put would cost about 8 % more. Updates in place
-            // are safe here, because the core reads a row only once, before its first write. They
-            // make reads in reverse impossible.
-            cf.set_inplace_update_support(true);
-            cf.set_inplace_update_locks(64);
-        }
-        if matches!(
-            family,
-            Family::Records | Family::Trees | Family::Tombstones | Family::Purged
-        ) {
-            // Memtables get a Bloom filter too. Otherwise each lookup of an absent key searches
-            // every memtable. Other families are rarely read by key, so a filter would only slow
-            // down their writes.
-            cf.set_memtable_whole_key_filtering(true);
-            cf.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
-        }
-        if BLOB_FAMILIES.contains(&family) {
-            cf.set_enable_blob_files(true);
-            cf.set_min_blob_size(BLOB_BYTES_MIN);
-            // Without a cache for blobs, a probe would take every large value for cold.
-            cf.set_blob_cache(&cache);
-            cf.set_blob_compression_type(DBCompressionType::Lz4);
-            cf.set_enable_blob_gc(true);
-            // `space` raises the cutoff while there is garbage. Then RocksDB rewrites the oldest
-            // blob files at once.
-            cf.set_blob_gc_age_cutoff(0.0);
-            cf.set_blob_gc_force_threshold(0.0);
-        }
-        // Deleted entries take space, and slow down scans, until they are compacted. Files with
-        // many of them are therefore compacted soon.
-        cf.add_compact_on_deletion_collector_factory(
-            DELETIONS_WINDOW,
-            DELETIONS_WINDOW / 2,
-            DELETIONS_SHARE,
-        );
-        // One memtable fills while earlier ones are flushed. Writes wait only if all are full.
-        // Smaller memtables make more files, and more compactions.
-        cf.set_write_buffer_size(options.write_buffer_bytes / 4);
-        cf.set_max_write_buffer_number(4);
-        cf.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN_FILES);
-        let file_bytes = options.file_bytes as u64;
-        cf.set_target_file_size_base(file_bytes);
-        // RocksDB's default is 25 files, whatever their size.
-        cf.set_max_compaction_bytes((25 * file_bytes).min(COMPACTION_BYTES_MAX));
-        // The first level is as large as level 0 when its compaction begins.
-        cf.set_max_bytes_for_level_base(options.write_buffer_bytes as u64);
-        ColumnFamilyDescriptor::new(family.name(), cf)
-    };
-    Family::ALL.into_iter().map(describe).collect()
+fn family_descriptor(
+    family: Family,
+    options: &RocksOptions,
+    cache: &Cache,
+) -> ColumnFamilyDescriptor {
+    let mut table = BlockBasedOptions::default();
+    // Earlier versions of Quorate must be able to read these files until the feature level is
+    // raised, but a RocksDB upgrade may change the default.
+    table.set_format_version(TABLE_FORMAT);
+    table.set_block_cache(cache);
+    table.set_bloom_filter(BLOOM_BITS, false);
+    // Indexes and filters count against the cache, so memory stays bounded however much is
+    // stored.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // Indexes and filters are split into partitions. For a file with a million small keys, an
+    // unsplit index or filter takes a megabyte. Each cache miss would load all of it, which
+    // takes a millisecond.
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_metadata_block_size(4 << 10);
+    table.set_pin_top_level_index_and_filter(true);
+
+    // Evict a file's blocks from the cache once a compaction has replaced the file. Otherwise
+    // overwrites fill the whole cache with obsolete blocks, however little data there is. At
+    // 300, RocksDB gives up on a file if fewer than 5 % of its blocks appear to be cached.
+    //
+    // After each range delete, the next read sorts all range tombstones in the memtable, so
+    // their number is capped. A much lower cap would fill level 0 with tiny files.
+    let mut cf = Options::default()
+        .get_options_from_string("uncache_aggressiveness=300;memtable_max_range_deletions=1000")
+        .expect("RocksDB has these options");
+    cf.set_block_based_table_factory(&table);
+    cf.set_compression_type(DBCompressionType::Lz4);
+    if family == Family::Vnodes {
+        // Every put rewrites one of a few dot clock rows, whose size hardly changes. By
+        // default, RocksDB adds a new entry per version, so within a minute this memtable would
+        // be as large as the one for records, and a put would cost about 8 % more. In-place
+        // updates are safe here, because the node reads each row only once, before its first
+        // write. They rule out reverse iteration.
+        cf.set_inplace_update_support(true);
+        cf.set_inplace_update_locks(64);
+    }
+    if matches!(
+        family,
+        Family::Records | Family::Trees | Family::Tombstones | Family::Purged
+    ) {
+        // Memtables get a Bloom filter too. Otherwise each lookup of an absent key searches
+        // every memtable. Other families are rarely read by key, so a filter would only slow
+        // down their writes.
+        cf.set_memtable_whole_key_filtering(true);
+        cf.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
+    }
+    if BLOB_FAMILIES.contains(&family) {
+        cf.set_enable_blob_files(true);
+        cf.set_min_blob_size(BLOB_BYTES_MIN);
+        // Without a blob cache, the prefetch check would treat every large value as uncached.
+        cf.set_blob_cache(cache);
+        cf.set_blob_compression_type(DBCompressionType::Lz4);
+        cf.set_enable_blob_gc(true);
+        // The `space` module raises the cutoff while there is garbage, and RocksDB then
+        // rewrites the oldest blob files immediately.
+        cf.set_blob_gc_age_cutoff(0.0);
+        cf.set_blob_gc_force_threshold(0.0);
+    }
+    // Deleted entries take space, and slow down scans, until they are compacted. Files with
+    // many of them are therefore compacted soon.
+    cf.add_compact_on_deletion_collector_factory(
+        DELETIONS_WINDOW,
+        DELETIONS_WINDOW / 2,
+        DELETIONS_SHARE,
+    );
+    // One memtable fills while earlier ones are flushed. Writes wait only if all are full.
+    // Smaller memtables make more files, and more compactions.
+    cf.set_write_buffer_size(options.write_buffer_bytes / 4);
+    cf.set_max_write_buffer_number(4);
+    cf.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN_FILES);
+    let file_bytes = options.file_bytes as u64;
+    cf.set_target_file_size_base(file_bytes);
+    // RocksDB's default is 25 files, whatever their size.
+    cf.set_max_compaction_bytes((25 * file_bytes).min(COMPACTION_BYTES_MAX));
+    // The first level is as large as level 0 when its compaction begins.
+    cf.set_max_bytes_for_level_base(options.write_buffer_bytes as u64);
+    ColumnFamilyDescriptor::new(family.name(), cf)
 }

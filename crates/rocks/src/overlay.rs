@@ -1,6 +1,6 @@
-//! The overlay: a write buffer with the operations that are committed but not yet known to be
-//! written. It is kept beside the database so that the core reads its own writes. Only the core's
-//! thread uses it, so reads take no lock.
+//! The overlay: an in-memory buffer of operations that are committed but not yet known to be
+//! written to RocksDB. It lets the node read its own writes. Only the event loop uses it, so reads
+//! take no lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
@@ -24,7 +24,7 @@ pub(crate) struct Overlay {
 
 impl Overlay {
     /// Adds a batch. Sequence numbers must come in ascending order.
-    pub(crate) fn note(&mut self, seq: CommitSeq, batch: &Batch) {
+    pub(crate) fn insert_batch(&mut self, seq: CommitSeq, batch: &Batch) {
         for op in batch.ops() {
             let entries = &mut self.entries[op.family as usize];
             let value = match &op.kind {
@@ -47,14 +47,14 @@ impl Overlay {
         match self.entries[family as usize].get(key) {
             Some((_, value)) => Some(value),
             None => {
-                let mut ranges = self.deleted_from(family, key);
+                let mut ranges = self.range_deletes_after(family, key);
                 ranges.any(|range| range.start <= key).then_some(&None)
             }
         }
     }
 
     /// The unwritten range deletes that end after this key.
-    pub(crate) fn deleted_from(
+    pub(crate) fn range_deletes_after(
         &self,
         family: Family,
         key: &[u8],
@@ -82,16 +82,20 @@ impl Overlay {
     /// Drops all operations up to this commit, because the database has them.
     pub(crate) fn forget_up_to(&mut self, seq: CommitSeq) {
         for ranges in &mut self.ranges {
-            ranges.retain(|(of, _)| *of > seq);
+            ranges.retain(|(range_seq, _)| *range_seq > seq);
         }
-        while self.order.front().is_some_and(|(t, ..)| *t <= seq) {
-            let (t, family, key) = self
+        while self
+            .order
+            .front()
+            .is_some_and(|(op_seq, ..)| *op_seq <= seq)
+        {
+            let (op_seq, family, key) = self
                 .order
                 .pop_front()
                 .expect("the loop condition has checked it");
             let entries = &mut self.entries[family as usize];
-            // A later batch may have written the key again. Then the entry of that batch stays.
-            if entries.get(&key).is_some_and(|(last, _)| *last <= t) {
+            // Keep the entry if a later batch has written the key again.
+            if entries.get(&key).is_some_and(|(last, _)| *last <= op_seq) {
                 entries.remove(&key);
             }
         }
@@ -109,16 +113,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_value_stays_until_it_is_written() {
+    fn newest_value_is_retained_until_it_is_written() {
         let mut overlay = Overlay::default();
         let mut batch = Batch::new();
         batch.put(Family::Records, "a", "1");
         batch.put(Family::Records, "b", "1");
         batch.put(Family::Records, "b", "1 again");
-        overlay.note(CommitSeq(1), &batch);
+        overlay.insert_batch(CommitSeq(1), &batch);
         let mut batch = Batch::new();
         batch.delete(Family::Records, "a");
-        overlay.note(CommitSeq(2), &batch);
+        overlay.insert_batch(CommitSeq(2), &batch);
 
         assert_eq!(overlay.get(Family::Records, b"a"), Some(&None));
         assert_eq!(overlay.get(Family::Meta, b"a"), None);

@@ -6,9 +6,9 @@
 //!    tombstones, and their references to blob files.
 //! 3. Garbage collection rewrites all blob files that exist by then (see `space`).
 //!
-//! A purge ends only when the old files have left the directory, because an iterator keeps
-//! obsolete files. Logs are neither recycled nor archived. The MANIFEST and RocksDB's own log are
-//! not rewritten. The MANIFEST keeps the first and the last key of old tables until the next open.
+//! A purge completes only once the old files are deleted, because an open iterator pins obsolete
+//! files. WAL files are neither recycled nor archived. The MANIFEST and RocksDB's info log are not
+//! rewritten, and the MANIFEST retains the first and last keys of old tables until the next open.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -27,10 +27,10 @@ use crate::space::has_space_to_compact;
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The pause after a failed step doubles up to about an hour, because a step rewrites all data.
+/// The backoff after a failed step doubles up to about an hour, because a step rewrites all data.
 const BACKOFF_DOUBLINGS_MAX: u32 = 12;
 
-/// The commit numbers that the core's thread and the committer share.
+/// The requested and completed purge positions, shared by the event loop and the committer.
 #[derive(Debug, Default)]
 pub(crate) struct PurgeWatermark {
     wanted: AtomicU64,
@@ -38,25 +38,26 @@ pub(crate) struct PurgeWatermark {
 }
 
 impl PurgeWatermark {
-    /// Requests a purge up to a commit that is written. Returns whether it is done.
+    /// Requests a purge up to `seq`, which must already be written. Returns whether that purge is
+    /// complete.
     pub(crate) fn request(&self, seq: CommitSeq) -> bool {
         self.wanted.fetch_max(seq.0, Ordering::SeqCst);
         self.done.load(Ordering::SeqCst) >= seq.0
     }
 }
 
-/// The purges of a database. Dropping this may cancel all background work of the database.
+/// Runs a database's physical purges. Dropping it may cancel all background work of the database.
 #[derive(Debug)]
 pub(crate) struct PhysicalPurge {
     db: Arc<DB>,
     up_to: Arc<PurgeWatermark>,
     /// The last commit that the running purge covers.
     goal: u64,
-    /// The thread of the flush and the compactions. It returns `old_files`.
+    /// The thread that flushes and compacts. Its result becomes `old_files`.
     thread: Option<JoinHandle<Fallible<Vec<PathBuf>>>>,
     /// After the compactions: the files that may still contain deleted entries.
     old_files: Option<Vec<PathBuf>>,
-    /// The number of failed steps in a row, and the calls of `advance` to skip after the last one.
+    /// The number of consecutive failures, and the remaining backoff in calls to `advance`.
     failures: u32,
     pause_calls: u32,
 }
@@ -75,19 +76,22 @@ impl PhysicalPurge {
     }
 
     /// Whether all blob files must be rewritten, however little garbage they have.
-    pub(crate) fn collects_blobs(&self) -> bool {
+    pub(crate) fn needs_blob_rewrite(&self) -> bool {
         self.old_files.is_some()
     }
 
-    /// Starts or ends a step, without waiting for it. A step that has failed starts again, with an
-    /// exponential backoff. The committer calls this about once a second.
+    /// Advances the purge without blocking. A failed step is retried with exponential backoff. The
+    /// committer calls this about once a second.
     pub(crate) fn advance(&mut self, disk: DiskSpace) {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread
                 .join()
                 .unwrap_or_else(|_| Err("thread panicked".into()))
             {
-                Ok(files) => (self.old_files, self.failures) = (Some(files), 0),
+                Ok(files) => {
+                    self.old_files = Some(files);
+                    self.failures = 0;
+                }
                 Err(error) => {
                     tracing::warn!(%error, "failed to purge deleted data");
                     self.pause_calls = 1 << self.failures.min(BACKOFF_DOUBLINGS_MAX);
@@ -96,7 +100,7 @@ impl PhysicalPurge {
             }
         }
         if let Some(files) = &mut self.old_files {
-            while files.pop_if(|file| is_clean(&self.db, file)).is_some() {}
+            while files.pop_if(|file| is_purged(&self.db, file)).is_some() {}
             if files.is_empty() {
                 self.old_files = None;
                 self.up_to.done.store(self.goal, Ordering::SeqCst);
@@ -108,12 +112,13 @@ impl PhysicalPurge {
         }
     }
 
-    /// Starts the thread, if a purge is wanted and the disk has room for its compactions.
+    /// Starts the thread, if a purge was requested and the disk has room for its compactions.
     fn start(&mut self, disk: DiskSpace) {
         self.goal = self.up_to.wanted.load(Ordering::SeqCst);
-        let has_room = |family| has_space_to_compact(&self.db, family, disk);
         if self.goal > self.up_to.done.load(Ordering::SeqCst)
-            && Family::ALL.into_iter().all(has_room)
+            && Family::ALL
+                .into_iter()
+                .all(|family| has_space_to_compact(&self.db, family, disk))
         {
             let db = Arc::clone(&self.db);
             let thread = Builder::new().name("purge".to_owned());
@@ -156,23 +161,26 @@ fn flush_and_compact(db: &DB) -> Fallible<Vec<PathBuf>> {
 fn flush(db: &DB) -> Fallible<Vec<PathBuf>> {
     let logs = files::list(db.path(), "log")?;
     flush_all(db)?;
-    // A family keeps its old log if another flush of it was under way.
+    // A column family keeps its old WAL file if another flush of it was in progress.
     if logs.iter().any(|log| is_wal_needed(db, log)) {
         return Err("old WAL file still in use".into());
     }
     Ok(logs)
 }
 
-/// Whether a file is gone, or is a table that a flush or a compaction has completed since.
-fn is_clean(db: &DB, file: &Path) -> bool {
+/// Whether a file was deleted, or has since become a live table as the output of a flush or
+/// compaction.
+fn is_purged(db: &DB, file: &Path) -> bool {
     let is_live = |table| live_tables(db).is_ok_and(|live| live.contains(&table));
     matches!(file.try_exists(), Ok(false))
         || (has_extension(file, "sst") && file_number(file).is_some_and(is_live))
 }
 
-/// The numbers of the tables that reads use now.
+/// Returns the file numbers of the live tables.
 fn live_tables(db: &DB) -> Fallible<BTreeSet<u64>> {
-    let tables = db.live_files()?.into_iter();
-    let numbers = tables.filter_map(|table| file_number(Path::new(&table.name)));
+    let numbers = db
+        .live_files()?
+        .into_iter()
+        .filter_map(|table| file_number(Path::new(&table.name)));
     Ok(numbers.collect())
 }

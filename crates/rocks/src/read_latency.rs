@@ -1,8 +1,8 @@
 //! Measures disk read latency, and detects a slow or stalled disk.
 //!
-//! RocksDB cannot tell whether a block is in the page cache of the operating system. Such a block
-//! takes some microseconds, which is less than a change of threads. So the core prefetches its rows
-//! only while reads wait long for the disk on average.
+//! RocksDB cannot tell whether a block is in the OS page cache. Reading such a block takes a few
+//! microseconds, which is less than a handoff to another thread. The node therefore prefetches rows
+//! only while the average disk wait is high.
 //!
 //! A read has waited for the disk if its thread made a voluntary context switch. Any other read
 //! counts as zero, however long its thread was preempted. The rare wait for a lock counts, too.
@@ -11,7 +11,7 @@
 //! only moves them to other threads, and takes CPU time. Neither changes the mean.
 
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -21,26 +21,26 @@ use rocksdb::perf::{PerfContext, PerfMetric};
 
 use crate::Counters;
 
-/// The disk becomes slow above the first mean, and fast again below the second one. A block from
-/// the page cache takes about 10 µs, and one from a local SSD about 100 µs.
+/// The hysteresis thresholds for the mean read latency. A block from the page cache takes about 10
+/// µs, and one from a local SSD about 100 µs.
 const SLOW_ABOVE: Duration = Duration::from_micros(64);
 const FAST_BELOW: Duration = Duration::from_micros(32);
 
-/// Each read counts for one part in this many of the mean.
+/// The inverse weight of each read in the moving average.
 const MEAN_READS: u64 = 256;
 
-/// No read counts for more than this, because its thread may also have waited for a core.
+/// Samples are capped at this value, because the thread may also have waited for a CPU.
 const SAMPLE_MAX: Duration = Duration::from_millis(4);
 
-/// A read that takes this long makes the disk slow at once.
+/// A single read that takes this long immediately marks the disk as slow.
 const SLOW_AT_ONCE: Duration = Duration::from_millis(100);
 
-/// A read that takes this long hangs. The limit is low, because a lookup may need three reads
-/// before its request times out.
+/// A read that takes this long is considered hung. The limit is low, because a lookup may need
+/// three reads within its request timeout.
 pub(crate) const HANG: Duration = Duration::from_secs(1);
 
-/// After such a read, the disk counts as hanging until this many probes in a row were fast.
-/// Otherwise an idle node would come back although its disk still hangs.
+/// After a hung read, the disk counts as stalled until this many consecutive probes are fast.
+/// Otherwise an idle node would appear to recover while its disk is still stalled.
 const PROBES: u64 = 3;
 
 thread_local! {
@@ -64,7 +64,7 @@ fn voluntary_switches() -> Option<std::ffi::c_long> {
     None
 }
 
-/// The beginning of a lookup or a seek.
+/// The clock and counter values at the start of a lookup or seek.
 pub(crate) struct ReadTimer {
     at: Instant,
     blocks_before: u64,
@@ -90,14 +90,14 @@ impl ReadTimer {
     }
 }
 
-/// The times of the latest reads. All threads that read share it.
+/// Tracks recent read latencies. Shared by all reading threads.
 #[derive(Debug)]
 pub(crate) struct ReadLatencyTracker {
     origin: Instant,
     counters: Arc<Counters>,
     mean_ns: AtomicU64,
     is_slow: AtomicBool,
-    /// The number of fast probes that the disk still has to serve.
+    /// The number of fast probes still required before the disk counts as recovered.
     probes_owed: AtomicU64,
     /// When the last read has ended, in milliseconds since `origin`.
     last_read_ms: AtomicU64,
@@ -123,11 +123,11 @@ impl ReadLatencyTracker {
             self.counters
                 .block_reads
                 .fetch_add(reads, Ordering::Relaxed);
-            self.count(start.blocked_time() / u32::try_from(reads).unwrap_or(u32::MAX));
+            self.record_sample(start.blocked_time() / u32::try_from(reads).unwrap_or(u32::MAX));
         }
     }
 
-    fn count(&self, took: Duration) {
+    fn record_sample(&self, took: Duration) {
         let sample_ns = took.min(SAMPLE_MAX).as_nanos() as u64;
         // If two threads do this at once, one sample is lost. That does not matter for a mean.
         let mean_ns = if took >= SLOW_AT_ONCE {
@@ -151,8 +151,8 @@ impl ReadLatencyTracker {
         }
     }
 
-    /// Times a read of a table file in the database's directory. An error is no hang, and the
-    /// requests that meet it report it.
+    /// Times an uncached read of a table file in `dir`. An I/O error does not count as a hang, and
+    /// is left for the affected requests to report.
     pub(crate) fn probe(&self, dir: &Path) {
         let began = Instant::now();
         let _ = read_uncached(dir);
@@ -172,7 +172,7 @@ impl ReadLatencyTracker {
         self.is_slow.load(Ordering::Relaxed)
     }
 
-    /// The time since a read of a file has last ended.
+    /// Returns the time since the last file read completed.
     pub(crate) fn since_last_read(&self) -> Duration {
         let last = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
         self.origin.elapsed().saturating_sub(last)
@@ -186,9 +186,12 @@ impl ReadLatencyTracker {
 
 /// Reads the first byte of any table file. On Linux, it bypasses the page cache.
 fn read_uncached(dir: &Path) -> io::Result<usize> {
-    let mut paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
-    let is_table = |path: &PathBuf| path.extension().is_some_and(|end| end == "sst");
-    let file = fs::File::open(paths.find(is_table).ok_or(io::ErrorKind::NotFound)?)?;
+    let table = fs::read_dir(dir)?
+        .flatten()
+        .map(|entry| entry.path())
+        .find(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .ok_or(io::ErrorKind::NotFound)?;
+    let file = fs::File::open(table)?;
     #[cfg(target_os = "linux")]
     {
         // The kernel evicts only whole folios, which have up to 2 MiB.
@@ -202,19 +205,20 @@ fn read_uncached(dir: &Path) -> io::Result<usize> {
 mod tests {
     use super::*;
 
-    /// Counts these reads again and again. Returns how often the disk has changed its state.
-    fn changes(times: &ReadLatencyTracker, reads_us: &[u64]) -> usize {
-        let all = reads_us.iter().cycle().take(10_000);
-        all.filter(|us| {
-            let before = times.is_slow();
-            times.count(Duration::from_micros(**us));
-            times.is_slow() != before
-        })
-        .count()
+    /// Records these latencies in a cycle. Returns how often the disk switched between slow and
+    /// fast.
+    fn count_state_changes(times: &ReadLatencyTracker, reads_us: &[u64]) -> usize {
+        let mut count = 0;
+        for &us in reads_us.iter().cycle().take(10_000) {
+            let was_slow = times.is_slow();
+            times.record_sample(Duration::from_micros(us));
+            count += usize::from(times.is_slow() != was_slow);
+        }
+        count
     }
 
-    /// Reads from the page cache, of which one in `every` takes longer.
-    fn one_in(every: usize, slow_us: u64) -> Vec<u64> {
+    /// Returns page cache latencies, of which one in `every` takes `slow_us` instead.
+    fn latencies_with_outlier(every: usize, slow_us: u64) -> Vec<u64> {
         let mut reads = vec![10; every];
         reads[0] = slow_us;
         reads
@@ -223,12 +227,18 @@ mod tests {
     #[test]
     fn the_state_follows_the_disk_without_oscillating() {
         let times = ReadLatencyTracker::new(Arc::default());
-        assert_eq!(changes(&times, &[10]), 0);
-        assert_eq!((changes(&times, &[1_000]), times.is_slow()), (1, true));
-        assert_eq!((changes(&times, &[10]), times.is_slow()), (1, false));
+        assert_eq!(count_state_changes(&times, &[10]), 0);
+        assert_eq!(
+            (count_state_changes(&times, &[1_000]), times.is_slow()),
+            (1, true)
+        );
+        assert_eq!(
+            (count_state_changes(&times, &[10]), times.is_slow()),
+            (1, false)
+        );
         for every in 1..100 {
             assert!(
-                changes(&times, &one_in(every, 1_000)) <= 1,
+                count_state_changes(&times, &latencies_with_outlier(every, 1_000)) <= 1,
                 "one in {every}"
             );
         }
@@ -237,9 +247,9 @@ mod tests {
     #[test]
     fn a_rare_long_read_does_not_make_the_disk_slow() {
         assert_eq!(
-            changes(
+            count_state_changes(
                 &ReadLatencyTracker::new(Arc::default()),
-                &one_in(200, 30_000)
+                &latencies_with_outlier(200, 30_000)
             ),
             0
         );
@@ -257,7 +267,8 @@ mod tests {
         // A page fault may block, too.
         assert!((0..10).any(|_| spin().is_zero()));
 
-        let (start, (_sender, never)) = (ReadTimer::now(), std::sync::mpsc::channel::<()>());
+        let start = ReadTimer::now();
+        let (_sender, never) = std::sync::mpsc::channel::<()>();
         assert!(never.recv_timeout(50 * time).is_err());
         assert!(start.blocked_time() >= time);
     }
@@ -266,7 +277,7 @@ mod tests {
     fn one_read_that_hangs_counts_until_three_probes_in_a_row_are_fast() {
         let times = ReadLatencyTracker::new(Arc::default());
         assert!(!times.has_hung());
-        times.count(HANG);
+        times.record_sample(HANG);
         assert!(times.is_slow() && times.has_hung());
         for seconds in [0, 0, 1, 0, 0, 0] {
             assert!(times.has_hung());

@@ -1,9 +1,9 @@
 //! The thread pool for prefetch. Its *readers* load rows into RocksDB's block cache, so that the
 //! event loop does not block on the disk.
 //!
-//! A *task* has the rows of one prefetch. Several readers work on it at the same time. The tasks of
-//! requests run round-robin, row by row, so that a get does not wait for a large batch. Background
-//! tasks are done in their order, so that some of them finish in time on the slowest disk.
+//! A *task* holds the rows of one prefetch, and several readers can work on it concurrently.
+//! Request tasks run round-robin, row by row, so that a get does not wait for a large batch.
+//! Background tasks run in FIFO order, so that some finish in time even on the slowest disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,36 +21,38 @@ use rocksdb::{DB, ReadOptions, ReadTier};
 use crate::read_latency::{HANG, ReadLatencyTracker};
 use crate::{Counters, column, lookup, seek};
 
-/// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
+/// The maximum number of reader threads per database. At 1 ms per read, they deliver as many reads
+/// as a node can use.
 const READERS_MAX: usize = 32;
 
-/// The most readers that do background work at one time.
+/// The maximum number of readers that run background tasks concurrently.
 const BACKGROUND_READERS_MAX: usize = 8;
 
-/// A task of background work ends when it has read this many bytes. No step needs more. A range
-/// never has more, either.
+/// A background task stops after reading this many bytes, which suffices for any step of background
+/// work. Range reads have the same limit.
 const BACKGROUND_BYTES_MAX: usize = 4 << 20;
 
-/// A task of a request ends when it has read one part in this many of the cache. With more, tasks
-/// would evict their own rows.
+/// A request task stops after reading the cache size divided by this number. If it read more, it
+/// would evict its own rows.
 const REQUEST_CACHE_SHARE: u64 = 2;
 
-/// Called on a reader's thread when a ticket is done.
+/// Called on a reader thread when a prefetch completes.
 pub(crate) type OnPrefetched = Box<dyn Fn() + Send + Sync>;
 
 struct Task {
     ticket: TicketHandle,
     priority: Priority,
     began: Instant,
-    /// The reads that have not begun. The task is in its queue if there are any.
+    /// The reads that have not started. The task is queued as long as there are any.
     rest: VecDeque<PrefetchTarget>,
-    /// The number of reads under way.
+    /// The number of reads in flight.
     running: usize,
-    /// How many more bytes it may read.
+    /// The task's remaining read budget.
     bytes_left: usize,
 }
 
-/// The probe of a disk that has hung. Only one runs at a time, because it may hang too.
+/// The state of the probe that tests a stalled disk. Only one runs at a time, because it may hang
+/// too.
 #[derive(Default, PartialEq, Eq)]
 enum ProbeState {
     #[default]
@@ -67,7 +69,7 @@ struct State {
     requests: VecDeque<u64>,
     background: VecDeque<u64>,
     background_readers: usize,
-    /// For each reader: when it began its current read. `None` while it has none.
+    /// When each reader started its current read. `None` for an idle reader.
     busy_since: Vec<Option<Instant>>,
     threads: Vec<JoinHandle<()>>,
     /// The number of sleeping readers that have not been signalled.
@@ -87,7 +89,7 @@ impl State {
     /// The queue from which a reader may take a read now.
     fn next_priority(&self) -> Option<Priority> {
         let has_background = !self.background.is_empty();
-        // Background work goes first if it has no reader, so that requests cannot stop it.
+        // Background work goes first if it has no reader, so that requests cannot starve it.
         if has_background && self.background_readers == 0 {
             Some(Priority::Background)
         } else if !self.requests.is_empty() {
@@ -98,7 +100,7 @@ impl State {
         }
     }
 
-    /// Takes the next read, with the number of its task.
+    /// Dequeues the next read, and returns it with its task id.
     fn take(&mut self) -> Option<(u64, PrefetchTarget)> {
         loop {
             let priority = self.next_priority()?;
@@ -120,18 +122,20 @@ impl State {
         }
     }
 
-    /// A read has ended. It has found `bytes`, and has named `more` rows. Returns its task if that
-    /// is done.
+    /// Completes a read that returned `bytes` and referenced the rows in `more`. Returns the task
+    /// if it is now finished.
     fn finish(&mut self, id: u64, bytes: usize, more: Vec<Row>) -> Option<Task> {
         let task = self.tasks.get_mut(&id).expect("it has a read under way");
-        let (priority, was_queued) = (task.priority, !task.rest.is_empty());
+        let priority = task.priority;
+        let was_queued = !task.rest.is_empty();
         task.running -= 1;
         task.bytes_left = task.bytes_left.saturating_sub(bytes);
         task.rest.extend(more.into_iter().map(PrefetchTarget::Row));
         if task.bytes_left == 0 || task.ticket.is_cancelled() {
             task.rest.clear();
         }
-        let (is_queued, is_running) = (!task.rest.is_empty(), task.running > 0);
+        let is_queued = !task.rest.is_empty();
+        let is_running = task.running > 0;
         self.background_readers -= usize::from(priority == Priority::Background);
         match (was_queued, is_queued) {
             (false, true) => self.queue(priority).push_front(id),
@@ -165,7 +169,8 @@ impl State {
         ticket
     }
 
-    /// Forgets the tasks for which nothing waits. While all readers hang, none of them would.
+    /// Removes cancelled tasks. Readers normally do this, but they may all be stuck on a stalled
+    /// disk.
     fn drop_cancelled(&mut self) {
         let tasks = &mut self.tasks;
         tasks.retain(|_, task| task.running > 0 || !task.ticket.is_cancelled());
@@ -188,7 +193,8 @@ impl Shared {
         self.state.lock().expect("nothing panics under this lock")
     }
 
-    /// Wakes or starts one more reader if there is work for it. That reader does the same.
+    /// Wakes or spawns one more reader if there is work for it. That reader may add another in
+    /// turn.
     fn add_reader(self: &Arc<Self>, state: &mut State) {
         if (state.next_priority().is_none() && state.probe != ProbeState::Due) || state.is_closing {
             return;
@@ -200,7 +206,7 @@ impl Shared {
         } else if index < READERS_MAX {
             let shared = Arc::clone(self);
             let reader = Builder::new().name("reader".to_owned());
-            // If the process may have no more threads, the other readers do the work.
+            // If no thread can be spawned, the existing readers do the work.
             if let Ok(thread) = reader.spawn(move || shared.run(index)) {
                 state.threads.push(thread);
                 state.busy_since.push(None);
@@ -247,8 +253,8 @@ impl Shared {
         }
     }
 
-    /// Reads a row or a range, and returns its size. Ignores errors, because the core will get them
-    /// too.
+    /// Reads a row or a range, and returns its size. Ignores errors, because the event loop's own
+    /// read will report them.
     fn read(&self, index: usize, wanted: PrefetchTarget, more: &mut Vec<Row>) -> usize {
         let mut wanted = match wanted {
             PrefetchTarget::Row((family, key)) => {
@@ -273,16 +279,17 @@ impl Shared {
             return 0;
         }
         let mut rows = seek(&self.db, &self.times, family, range);
-        let (mut bytes, mut noted_at) = (0, Instant::now());
+        let mut bytes = 0;
+        let mut progress_at = Instant::now();
         while let Some((key, value)) = rows.item() {
             bytes += key.len() + value.len();
             if guide(key, value, more) == ControlFlow::Break(()) || bytes >= BACKGROUND_BYTES_MAX {
                 break;
             }
-            // A long range that makes progress does not hang.
-            if noted_at.elapsed() > HANG / 8 {
-                noted_at = Instant::now();
-                self.state().busy_since[index] = Some(noted_at);
+            // Record progress, so that a long scan is not mistaken for a hung read.
+            if progress_at.elapsed() > HANG / 8 {
+                progress_at = Instant::now();
+                self.state().busy_since[index] = Some(progress_at);
             }
             if range.reverse {
                 rows.prev();
@@ -294,7 +301,7 @@ impl Shared {
     }
 }
 
-/// The handle of the core's thread to the readers. They are started when they are needed.
+/// The event loop's handle to the reader threads, which are spawned on demand.
 pub(crate) struct ReaderPool {
     shared: Arc<Shared>,
     cache_only: ReadOptions,
@@ -332,8 +339,7 @@ impl ReaderPool {
         ReaderPool { shared, cache_only }
     }
 
-    /// Whether RocksDB can look up a row without reading a file.
-    /// If so, it returns the result of `check` for its value.
+    /// Whether RocksDB can look up the row without reading a file, and `check` accepts its value.
     pub(crate) fn is_cached_and(
         &self,
         family: Family,
@@ -341,7 +347,8 @@ impl ReaderPool {
         check: impl FnOnce(Option<&[u8]>) -> bool,
     ) -> bool {
         let db = &self.shared.db;
-        let (column, options) = (column(db, family), &self.cache_only);
+        let column = column(db, family);
+        let options = &self.cache_only;
         match db.get_pinned_cf_opt(column, key, options) {
             // RocksDB may also return an empty value for a row that it would have to read. Only
             // the second probe tells them apart, but it copies the value.
@@ -368,8 +375,7 @@ impl ReaderPool {
         (!state.threads.is_empty()).then_some(ticket)
     }
 
-    /// Frees the memory of cancelled tickets, and probes a disk that has hung. It is called about
-    /// once a second.
+    /// Frees cancelled tasks, and probes a stalled disk. Called about once a second.
     pub(crate) fn tick(&self) {
         let mut state = self.shared.state();
         state.drop_cancelled();
@@ -384,8 +390,8 @@ impl ReaderPool {
         self.has_hanging_read() || self.shared.times.has_hung()
     }
 
-    /// Whether a read under way hangs. A seek over many deleted rows may also take long, but other
-    /// reads of files end meanwhile.
+    /// Whether an in-flight read is hung. A seek over many deleted rows may also be slow, but other
+    /// file reads complete in the meantime.
     fn has_hanging_read(&self) -> bool {
         let state = self.shared.state();
         let mut busy = state.busy_since.iter().flatten();
@@ -414,11 +420,12 @@ mod tests {
     use super::*;
 
     fn rows(count: usize) -> Vec<PrefetchTarget> {
-        let row = |_| PrefetchTarget::Row((Family::Records, Vec::new()));
-        (0..count).map(row).collect()
+        (0..count)
+            .map(|_| PrefetchTarget::Row((Family::Records, Vec::new())))
+            .collect()
     }
 
-    /// The tasks of all reads that may begin now, up to this many.
+    /// Dequeues up to `count` reads, and returns their task ids.
     fn take(state: &mut State, count: usize) -> Vec<u64> {
         let reads = std::iter::from_fn(|| state.take()).take(count);
         reads.map(|(task, _)| task).collect()

@@ -16,7 +16,7 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReadMemoryTracker(Arc<AtomicUsize>);
 
-/// An entry, which counts until it is dropped.
+/// An entry whose size is accounted for until it is dropped.
 struct TrackedEntry {
     entry: Bytes,
     memory: ReadMemoryTracker,
@@ -27,7 +27,7 @@ impl ReadMemoryTracker {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Returns the same bytes. They count until their last slice is dropped.
+    /// Wraps `entry`, so that its size is accounted for until its last slice is dropped.
     pub(crate) fn count(&self, entry: Bytes) -> Bytes {
         if entry.len() < COUNTED_BYTES_MIN {
             return entry;

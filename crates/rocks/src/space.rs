@@ -4,9 +4,9 @@
 //! value becomes garbage in its blob file. A blob file is deleted when it has only garbage.
 //! Garbage collection of blob files moves the other values of the oldest files to a new file.
 //!
-//! With a fixed cutoff, each compaction would move the values of the oldest files, also without any
-//! garbage. With half of the files and 1.5 GB of values, RocksDB moved four bytes for each byte
-//! that was written. So the cutoff is 0 until there is enough garbage, or a purge needs it.
+//! With a fixed age cutoff, every compaction would relocate the values in the oldest files, even
+//! without any garbage. With a cutoff of 0.5 and 1.5 GB of values, RocksDB relocated four bytes per
+//! byte written. The cutoff is therefore 0 until there is enough garbage, or a purge needs it.
 
 use quorate_storage::{DiskSpace, Family};
 use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
@@ -14,51 +14,55 @@ use rocksdb::{ColumnFamily, DB, Error, FlushOptions};
 use crate::column;
 use crate::options::{BLOB_FAMILIES, COMPACTION_BYTES_MAX};
 
-/// Garbage collection begins when this part of the bytes in blob files is garbage, and ends at half
-/// of it. With less, it would move more bytes than it frees.
+/// Blob garbage collection starts at this percentage of garbage, and stops at half of it. Below
+/// that, it would relocate more bytes than it frees.
 const GARBAGE_PERCENT: u64 = 50;
-/// The same while the disk is nearly full.
+/// Replaces [`GARBAGE_PERCENT`] while the disk is nearly full.
 const GARBAGE_PERCENT_NEARLY_FULL: u64 = 10;
 
-/// The number of calls, of which nodes make one a second, from one flush of the memtables to the
-/// next. While the disk is nearly full, each call flushes them. A memtable that is full is flushed
-/// at once anyway.
+/// The interval between memtable flushes, in calls (nodes make one per second). While the disk is
+/// nearly full, every call may flush. RocksDB flushes a full memtable regardless.
 const CALLS_BETWEEN_FLUSHES: u32 = 60;
-/// A memtable with this many deletes is worth a flush. They free at most 16 MiB of small values.
+/// The number of deletes that justifies flushing a memtable. They free at most 16 MiB of small
+/// values.
 const DELETES_MIN: u64 = 1_000;
 /// RocksDB compacts the files of level 0 when there are this many.
 const LEVEL_0_FILES: u64 = 4;
 
-/// The space reclamation that was started.
+/// Tracks and tunes RocksDB's background space reclamation.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceReclaimer {
     calls_since_flush: u32,
-    /// Whether RocksDB compacts each file of level 0 at once.
+    /// Whether RocksDB compacts every level-0 file immediately.
     is_compacting_early: bool,
-    /// For each family: the cutoff of the garbage collection of its blob files. 0 turns it off.
+    /// The age cutoff for blob garbage collection, per column family. 0 disables it.
     cutoffs: [f64; BLOB_FAMILIES.len()],
 }
 
 impl SpaceReclaimer {
-    /// Starts what is useful now. RocksDB does the work in the background. While `is_purging`, it
-    /// rewrites all blob files, the oldest first.
+    /// Starts any worthwhile flush, compaction or garbage collection in the background. While
+    /// `is_purging`, all blob files are rewritten, oldest first.
     pub(crate) fn free(&mut self, db: &DB, disk: DiskSpace, is_purging: bool) {
-        let flushed = self.flush(db, disk);
-        let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
-        let families = BLOB_FAMILIES.iter().zip(&mut self.cutoffs);
-        let mut collected = families.map(|(family, cutoff)| {
-            collect_garbage(db, column(db, *family), disk, is_purging, cutoff)
-        });
-        // After a failed flush, the next write fails too, and reports it.
-        if let Err(error) = flushed.and_then(|()| collected.try_for_each(|done| done)) {
+        let result = self
+            .flush(db, disk)
+            .and_then(|()| self.compact_early(db, disk.is_nearly_full))
+            .and_then(|()| {
+                for (family, cutoff) in BLOB_FAMILIES.iter().zip(&mut self.cutoffs) {
+                    collect_garbage(db, column(db, *family), disk, is_purging, cutoff)?;
+                }
+                Ok(())
+            });
+        // After a failed flush, the next write fails too, and reports the error.
+        if let Err(error) = result {
             tracing::warn!(%error, "failed to reclaim disk space from deleted values");
         }
     }
 
-    /// Flushes the memtables, if they have many deletes, or may have deleted or replaced large
-    /// values. RocksDB compacts only what is in files. The deletes of a terabyte of large values
-    /// fit into one memtable, so without this flush, their space might never be freed. All families
-    /// are flushed, because the log contains the values too, and stays while a family needs it.
+    /// Flushes the memtables if they have many deletes, or may have deleted or overwritten large
+    /// values. RocksDB compacts only flushed data, and the deletes for a terabyte of large values
+    /// fit into one memtable, so their space might otherwise never be freed. All column families
+    /// are flushed, because the WAL contains the values too, and is retained while any family needs
+    /// it.
     fn flush(&mut self, db: &DB, disk: DiskSpace) -> Result<(), Error> {
         self.calls_since_flush = self.calls_since_flush.saturating_add(1);
         if !disk.is_nearly_full && self.calls_since_flush < CALLS_BETWEEN_FLUSHES {
@@ -66,12 +70,14 @@ impl SpaceReclaimer {
         }
         let frees_space = |family: &Family| {
             let family = column(db, *family);
-            let has_entries = number(db, family, "rocksdb.num-entries-active-mem-table") > 0;
-            let has_blobs = || number(db, family, "rocksdb.live-blob-file-size") > 0;
-            has_entries && (disk.is_nearly_full || has_blobs())
+            let has_entries =
+                numeric_property(db, family, "rocksdb.num-entries-active-mem-table") > 0;
+            has_entries
+                && (disk.is_nearly_full
+                    || numeric_property(db, family, "rocksdb.live-blob-file-size") > 0)
         };
         let has_deletes = |family: &Family| {
-            number(
+            numeric_property(
                 db,
                 column(db, *family),
                 "rocksdb.num-deletes-active-mem-table",
@@ -79,13 +85,13 @@ impl SpaceReclaimer {
         };
         let is_useful =
             BLOB_FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(has_deletes);
-        // With a second full memtable, or many files in level 0, RocksDB might wait until it has
-        // less to do. That would stop all writes, because this runs on the thread that commits
-        // them.
+        // With a second full memtable or many level-0 files, the flush call might block until
+        // RocksDB catches up. That would stall all writes, because this runs on the committer
+        // thread.
         let is_busy = |family: &Family| {
             let family = column(db, *family);
-            number(db, family, "rocksdb.num-immutable-mem-table") > 0
-                || number(db, family, "rocksdb.num-files-at-level0") >= LEVEL_0_FILES
+            numeric_property(db, family, "rocksdb.num-immutable-mem-table") > 0
+                || numeric_property(db, family, "rocksdb.num-files-at-level0") >= LEVEL_0_FILES
         };
         if !is_useful || Family::ALL.iter().any(is_busy) {
             return Ok(());
@@ -96,8 +102,9 @@ impl SpaceReclaimer {
         db.flush_cfs_opt(&Family::ALL.map(|family| column(db, family)), &options)
     }
 
-    /// Makes RocksDB compact each file of level 0 at once, or ends that. A node whose disk is
-    /// nearly full rejects values. So no more files may follow the one with the last deletes.
+    /// Enables or disables immediate compaction of every level-0 file. A node with a nearly full
+    /// disk rejects new values, so the file with the last deletes might never reach the usual
+    /// trigger.
     fn compact_early(&mut self, db: &DB, is_wanted: bool) -> Result<(), Error> {
         if is_wanted == self.is_compacting_early {
             return Ok(());
@@ -112,32 +119,32 @@ impl SpaceReclaimer {
     }
 }
 
-/// A property of RocksDB that is a number, or 0 if it is unknown.
-pub(crate) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
+/// Reads a numeric RocksDB property. Returns 0 if it is unavailable.
+pub(crate) fn numeric_property(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     let text = db.property_value_cf(family, property).ok().flatten();
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Whether the disk has room for a manual compaction of a family.
 pub(crate) fn has_space_to_compact(db: &DB, family: Family, disk: DiskSpace) -> bool {
-    let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
+    let table_bytes = numeric_property(db, column(db, family), "rocksdb.live-sst-files-size");
     table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
 }
 
-/// The garbage at which collection begins, for blob files of this size. On a tight disk, it is half
-/// of the free space. Otherwise the disk would be nearly full again before the garbage is freed.
-fn garbage_max(bytes: u64, disk: DiskSpace) -> u64 {
-    let least = bytes / 100 * GARBAGE_PERCENT_NEARLY_FULL;
+/// Returns the garbage size that triggers collection, for blob files of `bytes` in total. When
+/// space is tight, it is half of the free space, so that the garbage is freed before the disk fills
+/// up.
+fn garbage_threshold(bytes: u64, disk: DiskSpace) -> u64 {
+    let minimum = bytes / 100 * GARBAGE_PERCENT_NEARLY_FULL;
     if disk.is_nearly_full {
-        least
+        minimum
     } else {
-        (disk.free_bytes / 2).clamp(least, bytes / 100 * GARBAGE_PERCENT)
+        (disk.free_bytes / 2).clamp(minimum, bytes / 100 * GARBAGE_PERCENT)
     }
 }
 
-/// Turns garbage collection on or off. A compaction may move all values in the files up to the
-/// cutoff before it deletes a file. So these files may have half as many bytes as the disk has
-/// free.
+/// Turns blob garbage collection on or off. A compaction may relocate all values below the cutoff
+/// before it deletes any file, so the cutoff covers at most half as many bytes as are free.
 fn collect_garbage(
     db: &DB,
     family: &ColumnFamily,
@@ -145,20 +152,20 @@ fn collect_garbage(
     is_purging: bool,
     cutoff: &mut f64,
 ) -> Result<(), Error> {
-    let bytes = number(db, family, "rocksdb.live-blob-file-size");
-    let garbage = number(db, family, "rocksdb.live-blob-file-garbage-size");
-    let files = number(db, family, "rocksdb.num-blob-files").max(1);
+    let bytes = numeric_property(db, family, "rocksdb.live-blob-file-size");
+    let garbage = numeric_property(db, family, "rocksdb.live-blob-file-garbage-size");
+    let files = numeric_property(db, family, "rocksdb.num-blob-files").max(1);
     let is_collecting = *cutoff > 0.0;
-    let has_garbage = garbage > garbage_max(bytes, disk) / if is_collecting { 2 } else { 1 };
+    let has_garbage = garbage > garbage_threshold(bytes, disk) / if is_collecting { 2 } else { 1 };
     let collects = has_garbage || is_purging;
-    // There may be fewer files by now, so that the cutoff covers none of them.
+    // The number of files may have dropped so far that the cutoff covers none of them.
     let has_stalled = is_collecting && *cutoff * (files as f64) < 1.0;
     if collects == is_collecting && !has_stalled {
         return Ok(());
     }
     let next = if collects {
         let share = (disk.free_bytes / 2) as f64 / bytes as f64;
-        // RocksDB rounds the number of files down, and one file is the least.
+        // RocksDB rounds the file count down, and the cutoff must cover at least one file.
         share.max(1.5 / files as f64).min(1.0)
     } else {
         0.0
@@ -176,7 +183,7 @@ mod tests {
     use super::*;
     use crate::{RocksOptions, options};
 
-    /// Writes one file of level 0, and returns their number once no compaction is left to do.
+    /// Flushes one level-0 file, and returns the level-0 file count after compactions finish.
     fn level_0_files_after_flush(db: &DB) -> u64 {
         let records = column(db, Family::Records);
         db.put_cf(records, "key", "value").unwrap();
@@ -187,7 +194,7 @@ mod tests {
     fn level_0_files(db: &DB) -> u64 {
         db.wait_for_compact(&WaitForCompactOptions::default())
             .unwrap();
-        number(
+        numeric_property(
             db,
             column(db, Family::Records),
             "rocksdb.num-files-at-level0",

@@ -19,9 +19,9 @@ const TRANSIENT: [Errno; 5] = [
     Errno::NFILE,
 ];
 
-/// Whether the cause of a failed write, sync or open is transient. `reason` is the text of
-/// [`CommitEvent::DiskFailed`](quorate_storage::CommitEvent::DiskFailed), of an
-/// [`OpenError`](super::OpenError), or of an error of the operating system.
+/// Whether the cause of a failed write, sync or open is transient. `reason` is the message of a
+/// [`CommitEvent::DiskFailed`](quorate_storage::CommitEvent::DiskFailed), an
+/// [`OpenError`](super::OpenError) or an I/O error.
 ///
 /// After a transient failure the database can be closed and opened again. The new open recovers
 /// from the log, as after a crash. After any other failure, do not trust the disk.
@@ -29,11 +29,11 @@ const TRANSIENT: [Errno; 5] = [
 pub fn is_transient(reason: &str) -> bool {
     TRANSIENT
         .iter()
-        .any(|errno| reason.contains(&message(*errno)))
+        .any(|errno| reason.contains(&strerror(*errno)))
 }
 
-/// The message of the C library for an error number. RocksDB uses the same messages.
-fn message(errno: Errno) -> String {
+/// Returns the C library's message for an error number. RocksDB uses the same messages.
+fn strerror(errno: Errno) -> String {
     let text = io::Error::from(errno).to_string();
     match text.split_once(" (os error") {
         Some((message, _)) => message.to_owned(),
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_a_temporary_error_and_a_broken_one_is_not() {
-        for (reason, passes) in [
+        for (reason, expected) in [
             (
                 "IO error: No space left on device: While appending to file: db/8.log",
                 true,
@@ -66,7 +66,7 @@ mod tests {
             ),
             ("Corruption: block checksum mismatch", false),
         ] {
-            assert_eq!(is_transient(reason), passes, "{reason}");
+            assert_eq!(is_transient(reason), expected, "{reason}");
         }
         assert!(is_transient(&io::Error::from(Errno::NOSPC).to_string()));
         assert!(!is_transient(&io::Error::from(Errno::IO).to_string()));

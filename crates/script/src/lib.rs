@@ -1,10 +1,10 @@
 //! Lua scripting as in Redis's `EVAL`, sandboxed by seccomp in a pool of child processes.
 //!
-//! Lua 5.1 is C code that was not written for hostile input, and the process of a node has the
-//! node's keys. So a script runs in a child, which can only compute and use its two pipes. The
-//! parent responds to each `redis.call`, kills the child at the deadline, and trusts nothing that
-//! the child sends. This crate knows nothing of values, roles and replication: the caller's
-//! function decides what a command does.
+//! Lua 5.1 is C code that was not written for hostile input, and a node's process holds the node's
+//! private keys. Scripts therefore run in a child process that can only compute and use its two
+//! pipes. The parent serves each `redis.call`, kills the child at the deadline, and trusts nothing
+//! that the child sends. This crate knows nothing about values, roles or replication: the caller's
+//! [`Host`] executes the commands.
 //!
 //! ```no_run
 //! # use bytes::Bytes;
@@ -24,14 +24,15 @@
 //! # }
 //! ```
 //!
-//! `pool` is the parent's side, `child` the child's, and `wire` has the frames between them.
-//! `system` has everything that only Linux can do. `docs/decisions/0038-scripts-in-children.md`
-//! gives the reasons.
+//! `pool` is the parent's side, `child` is the child's side, and `wire` defines the frames between
+//! them. `system` contains the Linux-specific code. For the rationale, see
+//! `docs/decisions/0038-scripts-in-children.md`.
 
 mod child;
 mod failure;
 mod pool;
 mod script;
+mod settings;
 #[cfg_attr(not(target_os = "linux"), path = "system/other.rs")]
 #[cfg_attr(target_os = "linux", path = "system/linux.rs")]
 mod system;
@@ -39,10 +40,11 @@ mod wire;
 
 pub use child::run_if_child;
 pub use failure::Failure;
-pub use pool::{Host, Owner, Pool, Runner, Settings};
+pub use pool::{Host, Owner, Pool, Runner};
 pub use script::Script;
+pub use settings::Settings;
 
-/// The parts that tests and fuzzers attack directly.
+/// Internals that are exposed for tests and fuzzers.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::system::confine;

@@ -10,7 +10,7 @@ use crate::Failure;
 /// The maximum length of a first line that begins with `#!`, in bytes.
 const SHEBANG_BYTES_MAX: usize = 256;
 
-/// A script of a client. It is cheap to clone.
+/// A client's Lua script. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Script(Arc<Inner>);
 
@@ -24,11 +24,11 @@ struct Inner {
 }
 
 impl Script {
-    /// Copies the text, so that the script does not keep a larger buffer alive. Only a child can
-    /// tell whether the text compiles.
+    /// Parses the shebang and copies the text, so that the script does not pin a larger buffer. The
+    /// text is not compiled here, because only child processes run Lua.
     ///
     /// # Errors
-    /// [`Failure::Shebang`] if a first line such as `#!lua flags=no-writes` is wrong.
+    /// [`Failure::Shebang`] if the shebang line, such as `#!lua flags=no-writes`, is invalid.
     pub fn new(text: Bytes) -> Result<Script, Failure> {
         let (code_start, may_write) = read_shebang(&text).map_err(Failure::Shebang)?;
         Ok(Script(Arc::new(Inner {
@@ -57,7 +57,8 @@ impl Script {
         self.0.may_write
     }
 
-    /// The text without the shebang. Its line break stays, so that errors name the right line.
+    /// Returns the text without the shebang. The line break is kept, so that errors have the right
+    /// line numbers.
     pub(crate) fn code(&self) -> &[u8] {
         &self.0.text[self.0.code_start..]
     }
@@ -72,15 +73,17 @@ pub(crate) fn digest(text: &[u8]) -> String {
     digits
 }
 
-/// Returns the length of the shebang, and whether the script may write. The errors are those of
-/// Redis.
+/// Returns the length of the shebang, and whether the script may write. The error messages match
+/// those of Redis.
 fn read_shebang(text: &[u8]) -> Result<(usize, bool), String> {
     if !text.starts_with(b"#!") {
         return Ok((0, true));
     }
-    let mut start = text.iter().take(SHEBANG_BYTES_MAX);
-    let end = start.position(|byte| *byte == b'\n');
-    let end = end.ok_or("Invalid script shebang")?;
+    let end = text
+        .iter()
+        .take(SHEBANG_BYTES_MAX)
+        .position(|byte| *byte == b'\n')
+        .ok_or("Invalid script shebang")?;
     let line = String::from_utf8_lossy(&text[..end]);
     let mut words = line.split_whitespace();
     let engine = words.next().unwrap_or_default();
@@ -89,8 +92,9 @@ fn read_shebang(text: &[u8]) -> Result<(usize, bool), String> {
     }
     let mut may_write = true;
     for option in words {
-        let flags = option.strip_prefix("flags=");
-        let flags = flags.ok_or_else(|| format!("Unknown lua shebang option: {option}"))?;
+        let flags = option
+            .strip_prefix("flags=")
+            .ok_or_else(|| format!("Unknown lua shebang option: {option}"))?;
         for flag in flags.split_terminator(',') {
             match flag {
                 "no-writes" => may_write = false,

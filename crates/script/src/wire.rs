@@ -1,6 +1,6 @@
 //! The IPC protocol between parent and child: length-prefixed frames over pipes.
 //!
-//! A frame is its length in four bytes, a byte for its kind, and a body. The two sides take turns:
+//! A frame consists of a four-byte length, a kind byte and a body. The two sides alternate:
 //!
 //! | parent | child |
 //! |---|---|
@@ -8,30 +8,31 @@
 //! | `LOAD` | `READY`, or `DOES_NOT_COMPILE` |
 //! | `RUN`, or `RESPONSE` to a call | `CALL`, or `DONE` |
 //!
-//! A child that reaches a limit names it in place of any response, and ends. Both sides are the
-//! same binary, so the format has no version.
+//! A child that exceeds a limit reports it instead of its response, and exits. Both sides run the
+//! same binary, so the format is unversioned.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_redis::{Error, Reply};
 
 use crate::Failure;
 
-/// The size of the length before a frame, in bytes.
+/// The size of a frame's length prefix, in bytes.
 pub(crate) const HEADER: usize = 4;
-/// The maximum number of arguments or replies in a frame of a child. It bounds the parent's work
-/// for a frame to a few milliseconds. The largest hash has a fifth of it.
+/// The maximum number of arguments or replies in a frame from a child. This bounds the parent's
+/// work per frame to a few milliseconds. The largest Redis hash needs a fifth of this limit.
 pub const ELEMENTS_MAX: usize = 100_000;
-/// How deep the reply of a script may be nested.
+/// The maximum nesting depth of a script's reply.
 pub(crate) const DEPTH_MAX: usize = 32;
-/// The maximum size of all errors and statuses in a frame of a child, in bytes. The parent must
-/// check and copy them, unlike other strings.
+/// The maximum total size of the error and status strings in a frame from a child, in bytes. Unlike
+/// other strings, the parent must sanitize and copy them.
 pub(crate) const TEXT_BYTES_MAX: usize = 256 << 10;
 
 /// The kinds of frames.
 pub(crate) mod kind {
-    /// Whether to forget all scripts first, a digest and the code. Scripts get numbers in turn.
+    /// Body: a flag to clear the script cache first, the digest, and the code. Scripts are numbered
+    /// sequentially.
     pub(crate) const LOAD: u8 = 1;
-    /// The number of a script, its keys and its arguments.
+    /// Body: the script number, the keys and the arguments.
     pub(crate) const RUN: u8 = 2;
     pub(crate) const RESPONSE: u8 = 3;
 
@@ -80,17 +81,17 @@ impl Writer {
         self.0.put_u8(byte);
     }
 
-    /// Writes a count or a length. Returns its place, for [`Writer::set_count`].
+    /// Writes a count or a length. Returns its offset, for [`Writer::set_count`].
     pub(crate) fn count(&mut self, count: usize) -> usize {
-        let place = self.0.len();
+        let offset = self.0.len();
         self.0.put_u32_le(0);
-        self.set_count(place, count);
-        place
+        self.set_count(offset, count);
+        offset
     }
 
-    pub(crate) fn set_count(&mut self, place: usize, count: usize) {
+    pub(crate) fn set_count(&mut self, offset: usize, count: usize) {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        self.0[place..place + 4].copy_from_slice(&count.to_le_bytes());
+        self.0[offset..offset + 4].copy_from_slice(&count.to_le_bytes());
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
@@ -123,17 +124,17 @@ impl Writer {
                 self.byte(tag::DOUBLE);
                 self.0.put_f64_le(*number);
             }
-            Reply::Array(all) => self.replies(tag::ARRAY, all),
-            Reply::Map(all) => self.replies(tag::MAP, all),
-            Reply::Pairs(all) => self.replies(tag::PAIRS, all),
-            Reply::Set(all) => self.replies(tag::SET, all),
+            Reply::Array(elements) => self.replies(tag::ARRAY, elements),
+            Reply::Map(elements) => self.replies(tag::MAP, elements),
+            Reply::Pairs(elements) => self.replies(tag::PAIRS, elements),
+            Reply::Set(elements) => self.replies(tag::SET, elements),
         }
     }
 
-    fn replies(&mut self, tag: u8, all: &[Reply]) {
+    fn replies(&mut self, tag: u8, elements: &[Reply]) {
         self.byte(tag);
-        self.count(all.len());
-        all.iter().for_each(|reply| self.reply(reply));
+        self.count(elements.len());
+        elements.iter().for_each(|reply| self.reply(reply));
     }
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
@@ -142,7 +143,7 @@ impl Writer {
     }
 }
 
-/// The rest of a frame that is being read. What it returns shares the memory of the frame.
+/// The unread part of a frame. Returned strings share the frame's buffer.
 pub(crate) struct Reader {
     rest: Bytes,
     elements_left: usize,
@@ -150,7 +151,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Reads a frame of the parent, which has no limits.
+    /// Creates a reader without limits, for a trusted frame from the parent.
     pub(crate) fn unbounded(frame: Bytes) -> Reader {
         Reader {
             rest: frame,
@@ -177,7 +178,7 @@ impl Reader {
         }
     }
 
-    /// Reads a list. Its elements are counted before their memory is allocated.
+    /// Reads a list. The element count is checked before any memory is allocated.
     fn list<T>(
         &mut self,
         too_large: Failure,
@@ -185,57 +186,66 @@ impl Reader {
     ) -> Result<Vec<T>, Failure> {
         let count = self.count()?;
         self.elements_left = self.elements_left.checked_sub(count).ok_or(too_large)?;
-        let mut all = Vec::with_capacity(count);
+        let mut elements = Vec::with_capacity(count);
         for _ in 0..count {
-            all.push(element(self)?);
+            elements.push(element(self)?);
         }
-        Ok(all)
+        Ok(elements)
     }
 
     pub(crate) fn arguments(&mut self) -> Result<Vec<Bytes>, Failure> {
         self.list(Failure::CallTooLarge, Reader::bytes)
     }
 
-    /// Reads one line of text. With a line break, a script could forge further replies.
+    /// Reads a string and replaces its line breaks, with which a script could forge further
+    /// replies.
     fn line(&mut self) -> Result<String, Failure> {
         let bytes = self.bytes()?;
-        let left = self.text_bytes_left.checked_sub(bytes.len());
-        self.text_bytes_left = left.ok_or(Failure::ReplyTooLarge)?;
+        let remaining = self.text_bytes_left.checked_sub(bytes.len());
+        self.text_bytes_left = remaining.ok_or(Failure::ReplyTooLarge)?;
         Ok(String::from_utf8_lossy(&bytes).replace(['\r', '\n'], " "))
+    }
+
+    fn read_replies(&mut self, depth: usize) -> Result<Vec<Reply>, Failure> {
+        self.list(Failure::ReplyTooLarge, |reader| reader.reply(depth + 1))
+    }
+
+    fn read_pairs(&mut self, depth: usize) -> Result<Vec<Reply>, Failure> {
+        let replies = self.read_replies(depth)?;
+        if !replies.len().is_multiple_of(2) {
+            return Err(Failure::Crashed);
+        }
+        Ok(replies)
     }
 
     pub(crate) fn reply(&mut self, depth: usize) -> Result<Reply, Failure> {
         if depth > DEPTH_MAX {
             return Err(Failure::ReplyTooLarge);
         }
-        let replies =
-            |all: &mut Reader| all.list(Failure::ReplyTooLarge, |one| one.reply(depth + 1));
-        let pairs = |all: &mut Reader| {
-            let pairs = Some(replies(all)?).filter(|pairs| pairs.len() % 2 == 0);
-            pairs.ok_or(Failure::Crashed)
-        };
         Ok(match self.byte()? {
             tag::NIL => Reply::Nil,
             tag::SIMPLE => Reply::Simple(self.line()?),
-            tag::ERROR => Reply::Error(error_of(self.line()?)),
+            tag::ERROR => Reply::Error(parse_error(self.line()?)),
             tag::BULK => Reply::Bulk(self.bytes()?),
             tag::BOOL => Reply::Bool(self.byte()? != 0),
             tag::INT => Reply::Int(self.rest.try_get_i64_le().or(Err(Failure::Crashed))?),
             tag::DOUBLE => Reply::Double(self.rest.try_get_f64_le().or(Err(Failure::Crashed))?),
-            tag::ARRAY => Reply::Array(replies(self)?),
-            tag::SET => Reply::Set(replies(self)?),
-            tag::MAP => Reply::Map(pairs(self)?),
-            tag::PAIRS => Reply::Pairs(pairs(self)?),
+            tag::ARRAY => Reply::Array(self.read_replies(depth)?),
+            tag::SET => Reply::Set(self.read_replies(depth)?),
+            tag::MAP => Reply::Map(self.read_pairs(depth)?),
+            tag::PAIRS => Reply::Pairs(self.read_pairs(depth)?),
             _ => return Err(Failure::Crashed),
         })
     }
 }
 
-/// The first word of an error is its code. A text without one gets `ERR`.
-fn error_of(text: String) -> Error {
+/// Parses an error whose first word is its code. Prepends `ERR` if there is no code.
+fn parse_error(text: String) -> Error {
     let code = text.split(' ').next().unwrap_or_default();
-    let is_in_code = |byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
-    let has_code = !code.is_empty() && code.bytes().all(is_in_code);
+    let has_code = !code.is_empty()
+        && code
+            .bytes()
+            .all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
     Error::from_text(if has_code {
         text
     } else {
@@ -255,7 +265,8 @@ pub enum ChildMessage {
 }
 
 impl ChildMessage {
-    /// Reads a frame without its header. Any bytes are safe, and the work is bounded.
+    /// Decodes a frame without its length prefix. This is safe for untrusted input, and takes
+    /// bounded time.
     ///
     /// # Errors
     /// The failure that the child reports, the limit that the frame exceeds, or

@@ -2,8 +2,8 @@
 
 use quorate_node::{FEATURE_LEVELS, FeatureLevels, TEST_FEATURE_LEVELS};
 
-/// Tests of rolling upgrades need a next version. If this variable is set, a debug build knows one
-/// more level.
+/// If this variable is set, a debug build supports one extra feature level. Rolling upgrade tests
+/// use it to simulate the next release.
 const TEST_VARIABLE: &str = "TEST_QUORATE_NEXT_LEVEL";
 
 pub(crate) fn feature_levels() -> FeatureLevels {

@@ -17,7 +17,7 @@
 //!   storage: committer thread ----+              core    +--> storage
 //! ```
 //!
-//! With `otlp_endpoint`, one more thread sends traces and metrics (`telemetry`).
+//! With `otlp_endpoint`, one more thread sends traces (`telemetry`).
 //!
 //! `gossip` runs alongside the driver and uses datagrams on the same connections. It reports
 //! discovered nodes and their addresses to the driver.
@@ -30,7 +30,7 @@
 //! | `run` | runs a node or a gateway |
 //! | `setup`, `observe` | write the files of a cluster; export metrics and traces |
 //! | `config` | reads and checks the configuration |
-//! | `host`, `feature_levels` | describe the machine, the process and this program |
+//! | `host`, `feature_levels` | describe the machine, the process and this binary |
 
 pub mod config;
 mod dev;

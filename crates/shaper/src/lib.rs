@@ -54,16 +54,15 @@ use socket2::SockRef;
 
 use pipe::Pipe;
 
-/// How long a thread waits for a packet before it checks whether it should end.
+/// How long a thread waits for a packet before it checks for shutdown.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(50);
-/// The same size as the sockets of the nodes, so that a burst that fits into theirs is not lost
-/// here.
+/// Matches the nodes' socket buffer size, so that the shaper drops no burst that a node could
+/// absorb.
 const SOCKET_BUFFER: usize = 4 << 20;
 /// The maximum number of delayed packets per socket. Further packets are lost, as in a router whose
 /// queue is full.
 const DELAYED_PACKETS_MAX: usize = 20_000;
-/// After this time without packets from a client, the shaper forgets the client's route to a node.
-/// A connected client sends more often.
+/// The idle timeout for a client's route to a node. A connected client sends packets more often.
 const SILENT_MAX: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 30 });
 
 /// The network conditions from one node to another.
@@ -79,8 +78,8 @@ pub struct Link {
     pub jitter: Duration,
     /// Whether packets arrive in the order in which they were sent, despite the jitter.
     pub in_order: bool,
-    /// The rate limit for UDP payload. `None` sets no limit. Each connection has this rate for
-    /// itself. Two nodes have two connections, because each node dials the other.
+    /// The rate limit for UDP payload, per connection. `None` sets no limit. Two nodes have two
+    /// connections, because each dials the other.
     pub bytes_per_second: Option<u32>,
 }
 
@@ -103,7 +102,7 @@ pub struct Node {
     pub region: String,
     /// Where other nodes and clients send their packets. The shaper listens there.
     pub public_address: SocketAddr,
-    /// Where the node itself listens. It sends from the same port.
+    /// The node's private address, which it also sends from.
     pub listen_address: SocketAddr,
 }
 
@@ -112,7 +111,7 @@ type Pair = (u16, u16);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The links that are not perfect.
+    /// The configured link conditions. Any other link has no delay, loss or rate limit.
     links: Mutex<BTreeMap<Pair, Link>>,
     /// For each client: the node whose links it shares, and its number of routes.
     clients: Mutex<BTreeMap<SocketAddr, (u16, usize)>>,
@@ -141,8 +140,8 @@ impl Shared {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the node whose links a client shares, and counts a new route of the client.
-    fn place_of(&self, client: SocketAddr, contacted: u16) -> u16 {
+    /// Registers a new route for a client, and returns the node whose links the client shares.
+    fn register_route(&self, client: SocketAddr, contacted: u16) -> u16 {
         let place = match self.place_of_clients.load(Ordering::Relaxed) {
             0 => contacted,
             place => place,
@@ -180,8 +179,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Starts the shaper for these nodes, with perfect links. `seed` decides which packets are
-    /// lost.
+    /// Starts the shaper for these nodes, initially without delay or loss. `seed` determines which
+    /// packets are dropped.
     ///
     /// # Errors
     /// If a socket cannot be opened, for example because a node already listens on the shaper's
@@ -194,26 +193,26 @@ impl Network {
             let mut routes = BTreeMap::new();
             for (from, sender) in (1..).zip(nodes).filter(|(from, _)| *from != to) {
                 let back = socket(ANY_PORT)?;
-                let there = Route {
+                let outbound = Route {
                     pair: (from, to),
                     exit: Arc::clone(&back),
                     to: node.listen_address,
                 };
-                let again = Route {
+                let inbound = Route {
                     pair: (to, from),
                     exit: Arc::clone(&front),
                     to: sender.listen_address,
                 };
-                routes.insert(sender.listen_address, there);
-                entries.push((back, BTreeMap::from([(node.listen_address, again)]), None));
+                routes.insert(sender.listen_address, outbound);
+                entries.push((back, BTreeMap::from([(node.listen_address, inbound)]), None));
             }
             entries.push((front, routes, Some((to, node.listen_address))));
         }
         let entries = entries.into_iter().enumerate();
-        let threads = entries.map(|(at, (entry, routes, node))| {
+        let threads = entries.map(|(index, (entry, routes, node))| {
             let shared = Arc::clone(&shared);
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            rng.set_stream(at as u64);
+            rng.set_stream(index as u64);
             thread::spawn(move || forward(&shared, &entry, routes, node, &mut rng))
         });
         Ok(Network {
@@ -223,7 +222,7 @@ impl Network {
         })
     }
 
-    /// Sets what happens to packets from one node to another.
+    /// Sets the link conditions from one node to another.
     pub fn set(&self, from: u16, to: u16, link: Link) {
         let mut links = self.links();
         links.insert((from, to), link);
@@ -231,20 +230,22 @@ impl Network {
 
     /// All pairs of nodes of two regions, in both directions.
     fn pairs(&self, one: &str, other: &str) -> impl Iterator<Item = Pair> {
-        let of = |region: &str| -> Vec<u16> {
-            let nodes = (1..).zip(&self.regions);
-            let nodes = nodes.filter(|(_, name)| *name == region);
+        let nodes_in = |region: &str| -> Vec<u16> {
+            let nodes = (1..).zip(&self.regions).filter(|(_, name)| *name == region);
             nodes.map(|(number, _)| number).collect()
         };
-        let (ones, others) = (of(one), of(other));
+        let ones = nodes_in(one);
+        let others = nodes_in(other);
         let pairs = ones.into_iter().flat_map(move |one| {
-            let others = others.clone().into_iter();
-            others.flat_map(move |other| [(one, other), (other, one)])
+            others
+                .clone()
+                .into_iter()
+                .flat_map(move |other| [(one, other), (other, one)])
         });
         pairs.filter(|(from, to)| from != to)
     }
 
-    /// Sets what happens to packets between two different regions, in both directions.
+    /// Sets the link conditions between two different regions, in both directions.
     pub fn set_regions(&self, one: &str, other: &str, link: Link) {
         let mut links = self.links();
         links.extend(self.pairs(one, other).map(|pair| (pair, link)));
@@ -256,16 +257,18 @@ impl Network {
         place.store(beside, Ordering::Relaxed);
     }
 
-    /// Makes every link perfect. Delayed packets still arrive.
+    /// Removes all delay, loss, cuts and rate limits. Packets that are already delayed still
+    /// arrive.
     pub fn heal(&self) {
         self.links().clear();
     }
 
-    /// The number of forwarded packets, and the number of packets lost on purpose.
+    /// Returns the number of packets forwarded, and the number deliberately dropped.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        (count(&self.shared.forwarded), count(&self.shared.lost))
+        let forwarded = self.shared.forwarded.load(Ordering::Relaxed);
+        let lost = self.shared.lost.load(Ordering::Relaxed);
+        (forwarded, lost)
     }
 
     /// The bytes of UDP payload forwarded between two different regions, in both directions.
@@ -301,7 +304,7 @@ const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0)
 
 fn socket(address: SocketAddr) -> io::Result<Arc<UdpSocket>> {
     let socket = UdpSocket::bind(address)?;
-    // If the system allows less, it uses its own maximum.
+    // The operating system may cap these sizes at its own maximum.
     let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER);
     let _ = SockRef::from(&socket).set_send_buffer_size(SOCKET_BUFFER);
     Ok(Arc::new(socket))
@@ -328,18 +331,19 @@ fn add_client(
     front: &Arc<UdpSocket>,
     rng: &mut ChaCha8Rng,
 ) -> io::Result<Route> {
-    let place = shared.place_of(client, node);
+    let place = shared.register_route(client, node);
     let back = socket(ANY_PORT)?;
-    let again = Route {
+    let inbound = Route {
         pair: (node, place),
         exit: Arc::clone(front),
         to: client,
     };
     let mut rng = ChaCha8Rng::from_rng(rng);
-    let (entry, passing) = (Arc::clone(&back), Arc::clone(shared));
-    let routes = BTreeMap::from([(address, again)]);
-    let run = move || forward(&passing, &entry, routes, None, &mut rng);
-    let thread = thread::Builder::new().spawn(run)?;
+    let entry = Arc::clone(&back);
+    let thread_shared = Arc::clone(shared);
+    let routes = BTreeMap::from([(address, inbound)]);
+    let thread = thread::Builder::new()
+        .spawn(move || forward(&thread_shared, &entry, routes, None, &mut rng))?;
     let mut threads = shared.client_threads();
     threads.retain(|thread| !thread.is_finished());
     threads.push(thread);
@@ -363,8 +367,7 @@ fn forward(
     let mut last_packet: BTreeMap<SocketAddr, Instant> = BTreeMap::new();
     let mut next_check = Instant::now() + SILENT_MAX;
     let mut buffer = vec![0; 1 << 16];
-    // The packet that is due first is on top. Of two with the same due time, the older one is
-    // first.
+    // A min-heap by due time. Ties are broken by arrival order.
     let mut delayed: BinaryHeap<Reverse<DelayedPacket>> = BinaryHeap::new();
     let mut pipes: BTreeMap<SocketAddr, Pipe> = BTreeMap::new();
     let mut count = 0;
@@ -407,7 +410,9 @@ fn forward(
         let Ok((length, from)) = entry.recv_from(&mut buffer) else {
             continue;
         };
-        if let Some((node, address)) = node.filter(|_| !routes.contains_key(&from)) {
+        if let Some((node, address)) = node
+            && !routes.contains_key(&from)
+        {
             // The packet is lost if no socket or thread is available.
             let Ok(route) = add_client(shared, from, node, address, entry, rng) else {
                 shared.remove_route(from);
@@ -427,10 +432,10 @@ fn forward(
             shared.lost.fetch_add(1, Ordering::Relaxed);
             continue;
         }
-        let longer = link.delay + link.jitter.mul_f64(rng.random());
+        let delay = link.delay + link.jitter.mul_f64(rng.random());
         let now = Instant::now();
         let pipe = pipes.entry(from).or_insert_with(|| Pipe::new(now));
-        let Some(due) = pipe.due(now, &link, longer, length) else {
+        let Some(due) = pipe.due(now, &link, delay, length) else {
             shared.lost.fetch_add(1, Ordering::Relaxed);
             continue;
         };
@@ -456,24 +461,30 @@ mod tests {
 
     /// Sends a packet up to ten times. Returns the sender address that the receiver saw, if the
     /// packet arrived.
-    fn arrives(from: &UdpSocket, to: SocketAddr, at: &UdpSocket, text: &str) -> Option<SocketAddr> {
-        at.set_read_timeout(Some(Duration::from_millis(200)))
+    fn try_deliver(
+        from: &UdpSocket,
+        to: SocketAddr,
+        receiver: &UdpSocket,
+        text: &str,
+    ) -> Option<SocketAddr> {
+        receiver
+            .set_read_timeout(Some(Duration::from_millis(200)))
             .unwrap();
         let mut buffer = [0; 64];
         (0..10).find_map(|_| {
             from.send_to(text.as_bytes(), to).unwrap();
-            let (length, sender) = at.recv_from(&mut buffer).ok()?;
+            let (length, sender) = receiver.recv_from(&mut buffer).ok()?;
             (&buffer[..length] == text.as_bytes()).then_some(sender)
         })
     }
 
-    fn node(region: &str, listens: &UdpSocket) -> Node {
+    fn node(region: &str, listener: &UdpSocket) -> Node {
         Node {
             region: region.into(),
             // The socket is closed at once, so that the shaper can bind its port. The system
             // chooses ports at random, so another socket is unlikely to get this one first.
             public_address: socket(ANY_PORT).unwrap().local_addr().unwrap(),
-            listen_address: listens.local_addr().unwrap(),
+            listen_address: listener.local_addr().unwrap(),
         }
     }
 
@@ -484,8 +495,8 @@ mod tests {
         let nodes = [node("eu", &one), node("us", &two)];
         let [at_one, at_two] = [nodes[0].public_address, nodes[1].public_address];
         let network = Network::start(&nodes, 1).unwrap();
-        let back = arrives(&one, at_two, &two, "there").expect("a perfect link");
-        assert_eq!(arrives(&two, back, &one, "back"), Some(at_two));
+        let back = try_deliver(&one, at_two, &two, "there").expect("a perfect link");
+        assert_eq!(try_deliver(&two, back, &one, "back"), Some(at_two));
         assert_eq!(network.bytes_between("us", "eu"), 9);
 
         let cut = Link {
@@ -493,22 +504,22 @@ mod tests {
             ..Link::default()
         };
         network.set(1, 2, cut);
-        assert_eq!(arrives(&one, at_two, &two, "cut"), None);
-        assert_eq!(arrives(&two, back, &one, "back again"), Some(at_two));
+        assert_eq!(try_deliver(&one, at_two, &two, "cut"), None);
+        assert_eq!(try_deliver(&two, back, &one, "back again"), Some(at_two));
         let slow = Link {
             delay: Duration::from_millis(20),
             jitter: Duration::from_millis(20),
             ..Link::default()
         };
         network.set(1, 2, slow);
-        assert_eq!(arrives(&one, at_two, &two, "slow"), Some(back));
+        assert_eq!(try_deliver(&one, at_two, &two, "slow"), Some(back));
 
         // A client is placed beside the node that it contacts first.
         network.set_regions("eu", "us", cut);
-        assert!(arrives(&client, at_one, &one, "a client").is_some());
-        assert_eq!(arrives(&client, at_two, &two, "from eu"), None);
+        assert!(try_deliver(&client, at_one, &one, "a client").is_some());
+        assert_eq!(try_deliver(&client, at_two, &two, "from eu"), None);
         network.heal();
-        assert!(arrives(&client, at_two, &two, "healed").is_some());
+        assert!(try_deliver(&client, at_two, &two, "healed").is_some());
         assert!(network.counts().1 >= 20, "{:?}", network.counts());
     }
 
@@ -522,7 +533,7 @@ mod tests {
             ..Link::default()
         };
         network.set_regions("eu", "us", cut);
-        assert!(arrives(&client, nodes[0].public_address, &one, "from eu").is_some());
+        assert!(try_deliver(&client, nodes[0].public_address, &one, "from eu").is_some());
         let is_gone = || {
             let threads = network.shared.client_threads();
             network.shared.clients().is_empty() && threads.iter().all(JoinHandle::is_finished)
@@ -535,6 +546,6 @@ mod tests {
         }
         // The next client with the same port is placed again, beside the node that it contacts
         // first.
-        assert!(arrives(&client, nodes[1].public_address, &two, "from us").is_some());
+        assert!(try_deliver(&client, nodes[1].public_address, &two, "from us").is_some());
     }
 }

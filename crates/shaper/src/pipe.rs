@@ -8,7 +8,7 @@ use crate::Link;
 /// lost, as in a router whose queue is full.
 const QUEUE_MAX: Duration = Duration::from_millis(200);
 
-/// The state that earlier packets leave behind.
+/// The transmit queue state for one direction of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pipe {
     /// When the last packet leaves the queue.
@@ -25,8 +25,8 @@ impl Pipe {
         }
     }
 
-    /// Returns when a packet arrives that is sent now, has this size, and is delayed by `delay`.
-    /// `None` if the queue is full.
+    /// Enqueues a packet of `bytes` at `now`, and returns its arrival time, including the
+    /// propagation `delay`. Returns `None` if the queue is full.
     pub(crate) fn due(
         &mut self,
         now: Instant,

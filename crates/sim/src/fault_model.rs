@@ -5,20 +5,20 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::profile::Profile;
 
-/// The faults of one seed, with their probabilities. On average, about half of them are zero.
+/// The faults of one seed and their probabilities. On average, about half are disabled.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultModel {
     /// Chance that a message is lost.
     pub(crate) loss: f64,
-    /// Chance that a message about layouts is lost.
+    /// Chance that a layout message is lost.
     pub(crate) layouts_loss: f64,
     /// Chance that a merge is lost: a replicated write, a read repair or a hint.
     pub(crate) merge_loss: f64,
     /// Chance that a merge takes up to [`LATE_MERGE_US_MAX`].
     pub(crate) late_merges: f64,
-    /// Whether all messages of hinted handoff are lost.
+    /// Whether all hinted handoff messages are lost.
     pub(crate) blocks_handoff: bool,
-    /// Whether nodes that are declared dead get no messages about layouts.
+    /// Whether layout messages to nodes that were declared dead are dropped.
     pub(crate) has_zombies: bool,
     /// Chance that a message arrives twice.
     pub(crate) duplication: f64,
@@ -27,11 +27,10 @@ pub(crate) struct FaultModel {
     pub(crate) delay_us_max: u64,
     /// Additional latency between two regions, in microseconds.
     pub(crate) region_delay_us: u64,
-    /// Additional time that messages with a replica's records take between two regions, in
-    /// microseconds. This simulates a link with little bandwidth.
+    /// Additional cross-region latency of messages that carry records, in microseconds. This
+    /// simulates a low-bandwidth link.
     pub(crate) slow_link_delay_us: u64,
-    /// Maximum time for which a merge to another region waits behind the requests of clients, in
-    /// microseconds.
+    /// Maximum time that a cross-region merge is queued behind client requests, in microseconds.
     pub(crate) copy_queue_us_max: u64,
     /// Chance that a message takes up to two seconds.
     pub(crate) straggler: f64,
@@ -43,11 +42,11 @@ pub(crate) struct FaultModel {
     pub(crate) gray_node: Option<usize>,
     /// The node whose disk completes no further write.
     pub(crate) hanging_disk: Option<usize>,
-    /// The node that gets all messages late, by [`SLOW_NODE_US`].
+    /// The node whose incoming messages are all delayed by [`SLOW_NODE_US`].
     pub(crate) slow_node: Option<usize>,
     /// Chance that a sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
-    /// Maximum time for which a request waits for reads of the disk, in microseconds.
+    /// Maximum time that a request waits for disk reads, in microseconds.
     pub(crate) parked_us_max: u64,
     /// Whether replicas acknowledge writes before the sync (`durability = "os"`). In this case,
     /// crashes lose no unsynced data, except for [`FaultKind::LoseUnsyncedData`].
@@ -58,8 +57,8 @@ pub(crate) struct FaultModel {
     pub(crate) fault_gap_us: u64,
 }
 
-/// The additional time of records on a slow link, in microseconds. It is longer than a node's first
-/// timeout for such a message.
+/// The additional latency of records on a slow link, in microseconds. It exceeds a node's initial
+/// timeout for such messages.
 pub(crate) const SLOW_RECORDS_US: u64 = 6_000_000;
 
 /// The latency towards a node with a slow link, in microseconds.
@@ -76,16 +75,16 @@ pub(crate) const REGION_PAUSE_US_MAX: u64 = 450_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum FaultKind {
-    /// All nodes of a machine stop at once and start again later. They lose all unsynced data
-    /// except for a prefix.
+    /// All nodes on a machine crash and later restart. Only a prefix of their unsynced data
+    /// survives.
     Crash,
-    /// A node is stopped as an operator does it: it first responses its requests.
+    /// A node shuts down gracefully, after responding to its pending requests.
     Stop,
     /// All nodes lose power at the same moment.
     PowerLoss,
-    /// A node does nothing for a while.
+    /// A node's process freezes temporarily.
     Pause,
-    /// Most nodes of a region do nothing for a moment.
+    /// Most nodes of a region freeze briefly.
     RegionPause,
     /// The network splits into two parts that cannot reach each other.
     Partition,
@@ -95,8 +94,8 @@ pub(crate) enum FaultKind {
     CutLink,
     /// A connection breaks, and is opened again.
     Reset,
-    /// A node's disk is nearly full for a while. The node then stores no new values, but does
-    /// everything else.
+    /// A node's disk is temporarily almost full. The node rejects new values, but otherwise works
+    /// normally.
     FullDisk,
     /// Some reads from a node's disk fail for a while, as if there were too many open files.
     /// Nothing is corrupted.
@@ -143,20 +142,21 @@ impl FaultModel {
         }
     }
 
-    /// Whether there is only latency.
+    /// Whether the model injects no faults other than latency.
     pub(crate) fn is_none(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
         self.kinds.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
     }
 
-    /// Whether all replicas respond to reads at once. Only merges may be lost or late.
-    pub(crate) fn spares_reads(&self) -> bool {
+    /// Whether all replicas respond to reads promptly. Only merges may be lost or delayed.
+    pub(crate) fn has_reliable_reads(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
         let is_fast = self.late_ms() <= 25 && self.sync_us_max <= 5_000;
         self.kinds.is_empty() && chances == 0.0 && is_fast
     }
 
-    /// The least latency towards a node. At a gray node, all messages are stragglers if any are.
+    /// Returns the minimum latency to a node. If the seed has stragglers, every message to the gray
+    /// node is one.
     pub(crate) fn delay_us_min(&self, to: usize) -> u64 {
         if self.slow_node == Some(to) {
             return SLOW_NODE_US;
@@ -164,10 +164,11 @@ impl FaultModel {
         u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000
     }
 
-    /// The least duration of a sync. A gray node with a good link stalls in all syncs if in any.
-    pub(crate) fn sync_us_min(&self, at: usize) -> u64 {
+    /// Returns a node's minimum sync duration. If the seed has sync stalls but no stragglers, every
+    /// sync of the gray node stalls.
+    pub(crate) fn sync_us_min(&self, node: usize) -> u64 {
         let stalls = self.straggler == 0.0 && self.sync_stall > 0.0;
-        u64::from(self.gray_node == Some(at) && stalls) * 3_000_000
+        u64::from(self.gray_node == Some(node) && stalls) * 3_000_000
     }
 
     /// Maximum time until a message is handled, in milliseconds.
@@ -194,14 +195,14 @@ impl FaultModel {
         let mut faults = FaultModel::draw(&ordinary, rng);
         let kinds = &mut faults.kinds;
         if kinds.contains(&Rollback) || kinds.contains(&RecordLoss) {
-            // The first of these faults only copies the disks, and the seeds are short.
+            // The first rollback only copies the disks, and these seeds are short, so add more.
             kinds.extend([Rollback; 3]);
         }
         if kinds.contains(&Corruption) {
             kinds.extend([Corruption; 3]);
         }
         kinds.retain(|fault| *fault != RecordLoss);
-        // Each seed has faults that change the owner.
+        // Every seed has faults that move write ownership.
         for _ in 0..3 {
             kinds.push([Crash, CutLink, Partition, Pause][rng.random_range(0..4)]);
         }
@@ -219,8 +220,8 @@ impl FaultModel {
         };
         let mut faults = FaultModel::draw(&ordinary, rng);
         let losses = [Corruption, LoseUnsyncedData, RecordLoss, Rollback];
-        faults.kinds.retain(|one| !losses.contains(one));
-        // With more losses, the layout would rarely change.
+        faults.kinds.retain(|kind| !losses.contains(kind));
+        // With a higher loss rate, the layout would rarely change.
         faults.layouts_loss /= 2.0;
         faults.region_delay_us = [1_000, 10_000, 60_000][rng.random_range(0..3)];
         faults
@@ -241,7 +242,7 @@ impl FaultModel {
             }
         }
         if faults.is_none() {
-            // Replicas must reject the values that arrive after their tombstones were purged.
+            // Replicas must reject values that arrive after their tombstones were purged.
             faults.late_merges = [0.0, 0.2][rng.random_range(0..2)];
         } else {
             faults.fault_gap_us = rng.random_range(400_000..2_000_000);
@@ -249,7 +250,8 @@ impl FaultModel {
         faults
     }
 
-    /// Draws the faults of a seed. One in ten has none, because some rules hold only without.
+    /// Draws the faults of a seed. One seed in ten has none, because some guarantees hold only in a
+    /// healthy cluster.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         if let Some(focus) = profile.focus {
             return focus.faults();
@@ -275,19 +277,20 @@ impl FaultModel {
         if profile.home_moves {
             return FaultModel {
                 region_delay_us: [5_000, 20_000, 50_000][rng.random_range(0..3)],
-                // Otherwise the copies of a write would reach the other regions before any rival.
+                // Otherwise a write would replicate to the other regions before any competing write
+                // starts.
                 copy_queue_us_max: 300_000,
                 ..FaultModel::none()
             };
         }
         if !profile.faults || (!profile.losses && rng.random_bool(0.1)) {
             return FaultModel {
-                // If messages take long, more requests overlap.
+                // Higher latency makes more requests overlap.
                 delay_us_max: [1_000, 50_000][rng.random_range(0..2)],
                 ..FaultModel::none()
             };
         }
-        let maybe = |rng: &mut ChaCha12Rng, up_to: f64| {
+        let optional_chance = |rng: &mut ChaCha12Rng, up_to: f64| {
             if rng.random_bool(0.5) {
                 rng.random_range(0.0..up_to)
             } else {
@@ -307,10 +310,14 @@ impl FaultModel {
             FaultKind::ClockJump,
         ];
         let os_durability = rng.random_bool(0.2);
-        let kinds = all.into_iter().filter(|_| rng.random_bool(0.5));
-        let mut kinds: Vec<FaultKind> = kinds.collect();
-        // A failing disk destroys one copy. Two failing disks could destroy all copies, so each
-        // seed has at most one of these kinds.
+        let mut kinds = Vec::new();
+        for kind in all {
+            if rng.random_bool(0.5) {
+                kinds.push(kind);
+            }
+        }
+        // Each kind of data loss destroys one replica. Two kinds together could destroy all
+        // replicas, so a seed has at most one.
         let choices = if profile.losses { 4 } else { 6 };
         kinds.extend(match rng.random_range(0..choices) {
             0 => Some(FaultKind::Rollback),
@@ -321,13 +328,13 @@ impl FaultModel {
             _ => None,
         });
         FaultModel {
-            loss: maybe(rng, 0.1),
+            loss: optional_chance(rng, 0.1),
             layouts_loss: if profile.changes {
-                maybe(rng, 0.95)
+                optional_chance(rng, 0.95)
             } else {
                 0.0
             },
-            duplication: maybe(rng, 0.2),
+            duplication: optional_chance(rng, 0.2),
             delay_us_max: [300, 2_000, 20_000, 200_000][rng.random_range(0..4)],
             region_delay_us: match profile.regions {
                 1 => 0,
@@ -337,10 +344,10 @@ impl FaultModel {
                 1 => 0,
                 _ => [0, 0, 0, SLOW_RECORDS_US][rng.random_range(0..4)],
             },
-            straggler: maybe(rng, 0.05),
+            straggler: optional_chance(rng, 0.05),
             sync_us_max: [200, 5_000, 50_000][rng.random_range(0..3)],
-            sync_stall: maybe(rng, 0.05),
-            sync_failure: maybe(rng, 0.01),
+            sync_stall: optional_chance(rng, 0.05),
+            sync_failure: optional_chance(rng, 0.01),
             parked_us_max: 0,
             os_durability,
             kinds,

@@ -1,17 +1,18 @@
 //! Directed simulation: fixed faults and workloads that reach one rare state often.
 //!
-//! Swarm testing reaches these states once in thousands of seeds, because they need several faults
-//! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
+//! Swarm testing reaches these states once in thousands of seeds, because they need a sequence of
+//! faults. A scenario changes only the inputs; the nodes and checks are the same as in other seeds.
 
 use crate::clients::{OperationMix, SKEW_US};
 use crate::fault_model::{FaultKind, FaultModel};
 
 /// The node that [`TargetScenario::ExpiredIds`] cuts off.
 pub(crate) const ISOLATED_NODE: usize = 0;
-/// The time after which an operation id has expired by all clocks, unless it was retried.
+/// The time after which an operation id has expired according to every clock, unless it was
+/// retried.
 pub(crate) const ID_EXPIRY_US: u64 = quorate_crdt::REMEMBERED_MS * 1_000 + SKEW_US;
 
-/// The state that all seeds of a profile aim at.
+/// The rare state that all seeds of a profile target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetScenario {
     /// One replica loses a record that another one has not received yet (rule R3).
@@ -22,11 +23,11 @@ pub enum TargetScenario {
     LateMerges,
     /// Only one replica knows that an expiry time was extended (rule R16).
     MissedExtensions,
-    /// Replicas miss overwrites and siblings, and get later writes to the same key (rule R14).
+    /// Replicas miss overwrites and siblings, but receive later writes to the same key (rule R14).
     MissedOverwrites,
     /// A read finds a hint whose value was replaced and purged (rule R9).
     StaleHints,
-    /// A node that was declared dead does not hear of it, and keeps coordinating (rule R4).
+    /// A node is declared dead without learning of it, and keeps coordinating requests (rule R4).
     Zombies,
     /// The clocks of a whole region jump, and the region is cut off (rule R10).
     WrongRegion,
@@ -82,7 +83,8 @@ impl TargetScenario {
     }
 
     pub(crate) fn mix(self) -> OperationMix {
-        // Strict gets and puts. Drops and deletes without a context would excuse lost values.
+        // Only strict gets and puts, because drops and deletes without a context would mask lost
+        // values.
         let plain = |keys: usize, operations, think_ms: u64| OperationMix {
             clients: 4,
             keys: (0..keys).map(|i| format!("key-{i:02}")).collect(),

@@ -4,29 +4,30 @@ use bytes::Bytes;
 use quorate_causal::Digest;
 use quorate_protocol::{Response, decode_value};
 
-/// The length of the partition, with which the keys of records and leaves begin.
+/// The length of the partition prefix in the storage keys of records and Merkle leaves.
 pub(crate) const PARTITION_BYTES: usize = 2;
-/// The position of the bucket id in the key of a leaf. The key of the record follows it.
+/// The offset of the bucket id in a Merkle leaf's storage key. The record's key follows it.
 const LEAF_BUCKET_AT: usize = 18;
 pub(crate) const DIGEST_BYTES: usize = size_of::<Digest>();
 
-/// The storage key of the record that a leaf describes.
+/// Returns the storage key of the record that a Merkle leaf describes.
 pub(crate) fn record_row_of(leaf: &[u8]) -> Vec<u8> {
     [&leaf[..PARTITION_BYTES], &leaf[LEAF_BUCKET_AT..]].concat()
 }
 
-/// The numbers of the puts that wrote these values.
+/// Returns the ids of the puts that wrote these values.
 pub(crate) fn value_ids<'a>(payloads: impl IntoIterator<Item = &'a Bytes>) -> Vec<u64> {
-    let id = |payload: &Bytes| {
-        let value = decode_value(payload).ok()?;
-        std::str::from_utf8(&value.data).ok()?.parse().ok()
-    };
-    payloads.into_iter().filter_map(id).collect()
+    payloads
+        .into_iter()
+        .filter_map(|payload| {
+            let value = decode_value(payload).ok()?;
+            std::str::from_utf8(&value.data).ok()?.parse().ok()
+        })
+        .collect()
 }
 
-/// The response inside this one, without its explanation and session state. `None` if it has
-/// neither.
-pub(crate) fn plain(response: &Response) -> Option<Response> {
+/// Strips the explanation and session state from a response. Returns `None` if it has neither.
+pub(crate) fn unwrap_response(response: &Response) -> Option<Response> {
     let inner = match response {
         Response::Explained(explained) => explained.response(),
         Response::InSession(session_data) => {
@@ -35,5 +36,5 @@ pub(crate) fn plain(response: &Response) -> Option<Response> {
         _ => return None,
     };
     let inner = inner.ok()?;
-    Some(plain(&inner).unwrap_or(inner))
+    Some(unwrap_response(&inner).unwrap_or(inner))
 }

@@ -29,15 +29,15 @@ impl From<&Response> for Outcome {
 /// The kind of an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A put. Its value is the number of the operation.
+    /// A put, whose value is the operation's id.
     Put,
     /// A delete.
     Delete,
-    /// A get, with the values that it showed.
+    /// A get, with the values that it returned.
     Get(Vec<u64>),
     /// A drop of the bucket with all its keys. It has an empty key.
     Drop,
-    /// A listing of the whole bucket, with all keys that its pages showed.
+    /// A listing of the whole bucket, with the keys from all its pages.
     List(Vec<String>),
 }
 
@@ -49,7 +49,7 @@ impl Kind {
     }
 }
 
-/// The condition of a write. A value is the number of the put that wrote it.
+/// A write's precondition. Each value is identified by the id of the put that wrote it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Condition {
     /// The key has no value.
@@ -60,22 +60,21 @@ pub enum Condition {
     One(Vec<u64>),
 }
 
-/// A change of the expiry time of a key's values.
+/// An update to the expiry time of a key's values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExpiryUpdate {
-    /// The new time to live in microseconds. `None` if it does not end during the run.
+    /// The new TTL in microseconds. `None` if it does not elapse during the run.
     pub ttl_us: Option<u64>,
-    /// Whether an earlier expiry time changes nothing.
+    /// Whether the update may only extend the expiry time.
     pub extend_only: bool,
 }
 
-/// One operation of one client. Each put writes its own number as the value, so all values are
-/// different.
+/// A client operation. Each put writes its own id as the value, so all values are unique.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// The operation's number, from 0.
+    /// The operation's id, counting from 0.
     pub id: u64,
-    /// The client. A client does one operation at a time.
+    /// The index of the client, which runs one operation at a time.
     pub process: usize,
     /// The number of the client's session, if the operation was part of one.
     pub session: Option<usize>,
@@ -83,8 +82,8 @@ pub struct Operation {
     pub key: String,
     /// The requested operation.
     pub kind: Kind,
-    /// The values that the context of the request contains. `None` if the request has no context.
-    /// For a put without a context, these are the values that its coordinator has replaced.
+    /// The values covered by the request's context, or `None` if it has no context. For a put
+    /// without a context, the values that its coordinator replaced.
     pub seen: Option<Vec<u64>>,
     /// The condition of the write, if it has one.
     pub condition: Option<Condition>,
@@ -92,37 +91,35 @@ pub struct Operation {
     pub condition_failed: bool,
     /// The TTL of the value in microseconds, if it has one.
     pub ttl_us: Option<u64>,
-    /// A number that all writes of a batch share. Gets share one if they are one page of a listing
-    /// that must show all of a batch or nothing.
+    /// An id shared by all writes of a batch, or by the gets of a single-page listing that must
+    /// observe batches atomically.
     pub together: Option<u64>,
-    /// The change of the expiry time that a get also asks for. The values of the get are then those
-    /// whose expiry time was changed.
+    /// The expiry update that accompanies a get. The get then returns the values whose expiry time
+    /// was updated.
     pub expire: Option<ExpiryUpdate>,
-    /// Two times in microseconds, if the value may expire during the run: from the first on, the
-    /// value may be gone, and from the second on, no node may show it.
+    /// The expiry window in microseconds, if the value may expire during the run. The value may be
+    /// absent from the first time on, and no node may return it after the second.
     pub ends: Option<(u64, u64)>,
     /// The number of replicas that must acknowledge the write (`w`), and the number that must
     /// respond to the read (`r`).
     pub quorum: (usize, usize),
-    /// The number of primaries that certainly acknowledged the write, and the number that certainly
-    /// served the read, if the operation succeeded.
+    /// The minimum number of primaries that acknowledged the write and that served the read, if the
+    /// operation succeeded.
     pub strict: (usize, usize),
-    /// The region in whose replicas the quorums count. `None` if they count in all regions.
+    /// The region whose replicas form the quorums. `None` if the quorums span all regions.
     pub region: Option<usize>,
-    /// Whether disks may have lost this write, because a copy was lost that may have been the only
-    /// one.
+    /// Whether this write may be lost, because a disk lost what may have been its only replica.
     pub fragile: bool,
-    /// The time at which a disk lost a copy of this write, if reads may miss the write since then.
-    /// `None` if this did not happen. Reads that end after this time prove nothing about this
-    /// write.
+    /// When a disk lost a replica of this write, if later reads may miss it. Reads that end after
+    /// this time prove nothing about the write.
     pub copy_lost: Option<u64>,
     /// When the operation began, in microseconds.
     pub start: u64,
     /// When the client knew its outcome, or gave up waiting, in microseconds.
     pub end: u64,
-    /// Its outcome.
+    /// The outcome that the client observed.
     pub outcome: Outcome,
-    /// The node that the client asked.
+    /// The node that received the request.
     pub node: usize,
 }
 
@@ -144,11 +141,10 @@ impl Operation {
         self.kind.is_write() && self.outcome != Outcome::Fail
     }
 
-    /// Whether the read of `reader`, which ended at `end`, certainly included this write. This
-    /// assumes that the write was acknowledged before the read began. `n` is the number of replicas
-    /// among which the quorums count.
+    /// Whether `reader`, which ended at `end`, is guaranteed to have observed this write. Assumes
+    /// that the write was acknowledged before the read began. `n` is the replication factor.
     #[must_use]
-    pub fn is_met_by(&self, reader: &Operation, end: u64, n: usize) -> bool {
+    pub fn is_visible_to(&self, reader: &Operation, end: u64, n: usize) -> bool {
         let is_in_region = self.region.is_none() || self.region == reader.region;
         is_in_region
             && self.strict.0 + reader.strict.1 > n
@@ -161,8 +157,8 @@ impl Operation {
         self.kind.is_write() && self.outcome == Outcome::Ok
     }
 
-    /// The operation as one line of JSON. Tests with real processes write their histories in the
-    /// same format.
+    /// Returns the operation as one line of JSON. Tests with real processes write their histories
+    /// in the same format.
     #[must_use]
     pub fn to_json(&self) -> String {
         let op = match self.kind {
@@ -222,8 +218,8 @@ impl Operation {
         if self.condition_failed {
             line.push_str(",\"condition_failed\":true");
         }
-        if let Kind::Get(shown) = &self.kind {
-            let _ = write!(line, ",\"values\":{shown:?}");
+        if let Kind::Get(values) = &self.kind {
+            let _ = write!(line, ",\"values\":{values:?}");
         }
         // Simulated keys need no escaping.
         if let Kind::List(keys) = &self.kind {

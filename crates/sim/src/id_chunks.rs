@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{DecodeError, Dot, Reader, Sibling};
 
-/// Lower codes are the kinds of the fields that lead to an item.
+/// The lowest item type code. Lower codes are the map field kinds on the path to an item.
 const FIRST_ITEM_TYPE: u8 = 16;
 const TOTAL: u8 = 19;
 const ID_CHUNK: u8 = 20;
 const ID_BYTES: u64 = 8;
 
-/// An item of a counter or map. `total` is the dot that began its total.
+/// An item of a counter or map. `total` identifies a running total by its first dot.
 pub(crate) enum CounterItem {
     Total { total: Dot },
     Chunk { total: Dot, ids: IdExpiries },
     Other,
 }
 
-/// The end of each id's retention in Unix milliseconds, by the dot counter of its increment.
+/// Each operation id's expiry time in Unix milliseconds, by the dot counter of its increment.
 pub(crate) type IdExpiries = BTreeMap<u64, u64>;
 
 impl CounterItem {

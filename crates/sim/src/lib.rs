@@ -1,12 +1,12 @@
 //! Deterministic simulation testing (Zhou et al., 2021): runs a cluster of production nodes with
-//! fault injection, and checks its history. Everything is drawn from one seed.
+//! fault injection, and checks its history. All randomness derives from one seed.
 //!
-//! [`run_seed`] builds a cluster of [`quorate_node::Node`]s on memory disks and lets clients work.
-//! Meanwhile messages are lost, delayed, duplicated and reordered, and links are cut. Nodes crash,
-//! pause, lose power and lose unsynced data. Then all faults end, and the replicas must converge.
-//! In this state, the cluster is *at rest*. The run is checked in two ways: [`oracle`] checks the
-//! responses that clients got, and the simulator compares the replicas. If a seed fails once, it
-//! fails every time, with the same trace:
+//! [`run_seed`] builds a cluster of [`quorate_node::Node`]s on in-memory disks and runs client
+//! workloads against it. Meanwhile, messages are lost, delayed, duplicated and reordered, links are
+//! cut, and nodes crash, pause, lose power and lose unsynced data. Then all faults end and the
+//! replicas must converge, after which the cluster is *at rest*. The [`oracle`] checks the client
+//! responses, and the simulator compares the replicas. A failing seed fails every time, with the
+//! same trace:
 //!
 //! ```
 //! let report = quorate_sim::run_seed(7, &quorate_sim::Profile::SHORT);
@@ -14,38 +14,34 @@
 //! assert_eq!(report.trace, quorate_sim::run_seed(7, &quorate_sim::Profile::SHORT).trace);
 //! ```
 //!
-//! Disks also lose data that they had acknowledged. Directories are replaced by older copies, and
-//! records disappear or become unreadable. Under `durability = "os"`, one node at a time loses
-//! power. [`losses`] says which guarantees are waived in these cases.
+//! Disks also lose acknowledged data: directories are rolled back to older copies, and records
+//! disappear or become unreadable. Under `durability = "os"`, one node at a time loses power.
+//! [`losses`] defines which guarantees are waived in these cases.
 //!
-//! Reads from disks also fail for a short time, without corruption. This happens in half of the
-//! seeds of every profile with faults. Each time, it affects one node for up to four seconds.
-//! During this time, reads fail for 2 %, 20 % or 100 % of the node's inputs. For such an input,
-//! either one read fails, or one read and all later ones. If a node cannot read while it starts, it
-//! is started again.
+//! In half of the seeds of every profile with faults, disks have transient read errors. Each
+//! episode affects one node for up to four seconds, during which 2 %, 20 % or 100 % of its inputs
+//! see either one failed read, or one failed read and all later ones. A node that hits a read error
+//! during startup is restarted.
 //!
-//! In three seeds of ten, disks are slow. Rows are cold until a node has prefetched them, and
-//! prefetch finishes late and out of order. In half of these seeds, disks also hang for up to four
-//! seconds.
+//! In three seeds out of ten, disks are slow: rows are cold until prefetched, and prefetches
+//! complete late and out of order. In half of these seeds, disks also hang for up to four seconds.
 //!
-//! In some profiles, operators change the layout ([`Profile::CHANGES`]), sometimes two at the same
-//! time. They also declare nodes dead that are still running, before a change or during one.
-//! Sometimes several nodes are permanently lost, often so many that no majority is left. Then an
-//! operator forces a layout of the remaining nodes. With [`Profile::UPDATES`], they also replace
-//! the version of nodes by a later one and back. With [`Profile::ALTERATIONS`], they change `n`,
-//! the regions and the home region of keyspaces.
+//! In some profiles, operators change the layout ([`Profile::CHANGES`]), sometimes concurrently.
+//! They also declare running nodes dead, before or during a change. Sometimes several nodes are
+//! permanently lost, often a majority, and an operator forces a layout of the survivors. With
+//! [`Profile::UPDATES`], operators also upgrade and downgrade nodes. With [`Profile::ALTERATIONS`],
+//! they change the replication factor, regions and home region of keyspaces.
 //!
-//! In half of the seeds, there are also clients that work on counters, sets and other CRDTs.
-//! [`types`] checks the results.
+//! Half of the seeds also have clients for counters, sets and other CRDTs, which [`types`] checks.
 //!
-//! In a third of the seeds, a client works on counters, sets and `lww` values that expire. No
-//! expired value may come back, and no extended value may be lost.
+//! In a third of the seeds, a client writes counters, sets and `lww` values with TTLs. No expired
+//! value may reappear, and no value whose TTL was extended may be lost.
 //!
-//! In a quarter of the seeds, clients watch the keys of the others. They must end with what a read
-//! returns. While nodes are healthy, they must get each change soon, and never go back.
+//! In a quarter of the seeds, clients watch the other clients' keys. A watcher's final state must
+//! match a read. While nodes are healthy, it must receive each change promptly and never regress.
 //!
 //! Linearizable buckets have their own profiles, such as [`Profile::LINEARIZABLE`].
-//! [`Profile::LIFECYCLE`] combines them with other buckets in a cluster that has a history.
+//! [`Profile::LIFECYCLE`] combines them with other buckets in a cluster that grows and shrinks.
 //!
 //! Corruption is simulated for single entries, not for whole blocks.
 
@@ -79,7 +75,7 @@ pub use profile::{Mutant, Profile};
 pub use simulation::growth::{NodeLoad, Stage};
 use simulation::{Simulation, growth};
 
-/// The counts of a workload that keeps its own history.
+/// Counter names for workloads that keep their own history.
 const REQUESTS_SENT: &str = "request sent";
 const REQUESTS_SUCCEEDED: &str = "request succeeded";
 
@@ -90,11 +86,11 @@ pub struct Report {
     pub seed: u64,
     /// The violations that were found. Empty if the seed passed.
     pub violations: Vec<String>,
-    /// The number of operations that clients made.
+    /// The number of client operations.
     pub operations: u64,
     /// The number of successful operations.
     pub succeeded: u64,
-    /// The virtual time that passed.
+    /// The elapsed virtual time.
     pub elapsed: Duration,
     /// A hash of everything that happened, in order. Two runs of the same seed must have the same
     /// trace.
@@ -111,8 +107,8 @@ pub fn run_seed(seed: u64, profile: &Profile) -> Report {
     Simulation::new(seed, profile).run()
 }
 
-/// Runs ninety nodes without faults. Returns how long they take to connect to each other, to add
-/// ten new nodes, and to converge. Also returns all violations.
+/// Runs ninety nodes without faults. Returns how long they take to connect, to add ten nodes, and
+/// to converge, along with any violations.
 #[must_use]
 pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
     let profile = Profile {
@@ -122,8 +118,8 @@ pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
     growth::grow(Simulation::new(seed, &profile))
 }
 
-/// The steady costs of a node in a cluster without faults: while it is idle, and while each node
-/// gets two puts a second. Gossip and keep-alives are not simulated.
+/// Measures the steady-state load per node in a healthy cluster, first idle and then at two puts
+/// per node per second. Gossip and keep-alives are not simulated.
 #[must_use]
 pub fn steady_costs(nodes: usize) -> [NodeLoad; 2] {
     let profile = Profile {

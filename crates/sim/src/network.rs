@@ -5,26 +5,26 @@ use quorate_protocol::RequestId;
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-/// How long a transport probes a connection that has a request without a response.
+/// How long a transport probes a connection that has an unanswered request.
 const PROBE_US: u64 = 5_000_000;
 
 /// One node's view of its connection to a peer.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionState {
     up: bool,
-    /// Since when `up` has been wrong, if it is wrong now.
+    /// When `up` began to differ from the link's real state, if it does.
     differs_since: Option<u64>,
-    /// How long the transport takes to notice that `up` is wrong.
+    /// How long the transport takes to detect that `up` is out of date.
     delay_us: u64,
-    /// The epoch of the other node when the connection was opened. An epoch counts a node's starts.
+    /// The peer's epoch (its number of starts) when the connection was opened.
     epoch: u64,
-    /// Until when the transport probes the connection, even if the peer is idle.
+    /// The time until which the transport probes the connection, even if the peer is idle.
     probed_until: u64,
-    /// The latest request. Its response ends the probes.
+    /// The latest request, whose response ends the probing.
     awaited: Option<RequestId>,
 }
 
-/// A change that a transport noticed.
+/// A connection state change that a transport has detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionChange {
     Up,
@@ -35,7 +35,7 @@ pub(crate) enum ConnectionChange {
 #[derive(Debug)]
 pub(crate) struct Network {
     nodes: usize,
-    /// Whether messages from the first node to the second are lost.
+    /// `cut[from][to]` is true if messages in that direction are lost.
     cut: Vec<Vec<bool>>,
     views: Vec<Vec<ConnectionState>>,
 }
@@ -58,7 +58,7 @@ impl Network {
     }
 
     /// Whether messages from one node reach the other.
-    pub(crate) fn carries(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn is_link_up(&self, from: usize, to: usize) -> bool {
         !self.cut[from][to]
     }
 
@@ -86,15 +86,15 @@ impl Network {
     }
 
     /// Whether every node has connections to all others.
-    pub(crate) fn is_whole(&self) -> bool {
-        let all = self.views.iter().enumerate();
-        let mut pairs =
-            all.flat_map(|(a, row)| row.iter().enumerate().map(move |(b, v)| (a == b, v)));
-        pairs.all(|(is_itself, view)| is_itself || view.up)
+    pub(crate) fn is_fully_connected(&self) -> bool {
+        self.views
+            .iter()
+            .enumerate()
+            .all(|(a, row)| row.iter().enumerate().all(|(b, view)| a == b || view.up))
     }
 
-    /// Forgets a node's connections, because a node that starts has none.
-    pub(crate) fn forget(&mut self, node: usize) {
+    /// Closes all connections of a node that is starting.
+    pub(crate) fn close_connections(&mut self, node: usize) {
         for view in &mut self.views[node] {
             view.up = false;
             view.differs_since = None;
@@ -108,13 +108,14 @@ impl Network {
         std::mem::take(&mut view.up)
     }
 
-    /// Node `a` has sent a request to `b`.
+    /// Records that `a` has sent a request to `b`, which starts probing.
     pub(crate) fn on_request(&mut self, now: u64, a: usize, b: usize, id: RequestId) {
         let view = &mut self.views[a][b];
-        (view.probed_until, view.awaited) = (now + PROBE_US, Some(id));
+        view.probed_until = now + PROBE_US;
+        view.awaited = Some(id);
     }
 
-    /// Node `a` has received a response from `b`.
+    /// Records that `a` has received a response from `b`.
     pub(crate) fn on_response(&mut self, a: usize, b: usize, id: RequestId) {
         let view = &mut self.views[a][b];
         if view.awaited == Some(id) {
@@ -122,10 +123,10 @@ impl Network {
         }
     }
 
-    /// Updates every connection of the running nodes, and returns the changes. A node notices
-    /// within about 300 ms that a connection works. After about a second, it notices that a
-    /// connection is broken, but only if it `monitors` or probes the peer. No gossip helps it.
-    /// `epoch` returns the epoch of a node, or `None` if the node is stopped or paused.
+    /// Updates the connections of all running nodes, and returns the changes. A node detects a
+    /// working connection within about 300 ms. It detects a broken one after about a second, but
+    /// only if it `monitors` or probes the peer; gossip is not simulated. `epoch` returns a node's
+    /// epoch, or `None` if it is stopped or paused.
     pub(crate) fn check_connections(
         &mut self,
         now: u64,
@@ -133,14 +134,14 @@ impl Network {
         epoch: impl Fn(usize) -> Option<u64>,
         monitors: impl Fn(usize, usize) -> bool,
     ) -> Vec<(usize, usize, ConnectionChange)> {
-        let mut noticed = Vec::new();
+        let mut changes = Vec::new();
         for a in 0..self.nodes {
             if epoch(a).is_none() {
                 continue;
             }
             for b in (0..self.nodes).filter(|b| *b != a) {
                 let current = epoch(b);
-                let works = current.is_some() && self.carries(a, b) && self.carries(b, a);
+                let works = current.is_some() && self.is_link_up(a, b) && self.is_link_up(b, a);
                 let view = &mut self.views[a][b];
                 let is_up = works && (!view.up || current == Some(view.epoch));
                 if is_up == view.up {
@@ -163,7 +164,7 @@ impl Network {
                     view.up = is_up;
                     view.differs_since = None;
                     view.epoch = current.unwrap_or(view.epoch);
-                    noticed.push((
+                    changes.push((
                         a,
                         b,
                         if is_up {
@@ -173,12 +174,12 @@ impl Network {
                         },
                     ));
                     if is_up {
-                        // A node that accepts a connection probes its own one.
+                        // A node that accepts a connection probes its own connection to that peer.
                         self.views[b][a].probed_until = now + PROBE_US / 10;
                     }
                 }
             }
         }
-        noticed
+        changes
     }
 }

@@ -13,10 +13,10 @@ const HEAD_FORMAT: u8 = 0x40;
 /// The row of a large record in [`Family::Records`].
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
-    /// Identifies the snapshot, whose row begins with it.
+    /// The snapshot's checksum, which also prefixes the snapshot row.
     pub(crate) checksum: [u8; 16],
     pub(crate) digest: Digest,
-    /// See [`entries_of`].
+    /// See [`entry_count`].
     pub(crate) entries: u64,
     snapshot_bytes: u64,
     debt_bytes: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// `None` if the row is not a head.
+    /// Decodes a stored row. Returns `None` if it is not a head.
     pub(crate) fn decode(stored: &Bytes) -> Option<Head> {
         let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
         let (digest, rest) = rest.split_first_chunk()?;
@@ -39,7 +39,7 @@ impl Head {
         })
     }
 
-    /// The readable head with this storage key, including unsynced commits.
+    /// Reads the head with this storage key without side effects, including unsynced commits.
     pub(crate) fn peek(disk: &MemoryDisk, row: &[u8]) -> Option<Head> {
         Head::decode(&disk.peek(Family::Records, row)?)
     }
@@ -56,7 +56,7 @@ impl Head {
         out.freeze()
     }
 
-    /// The whole record. `None` if the snapshot row does not belong to this head.
+    /// Returns the full record, or `None` if the snapshot does not belong to this head.
     pub(crate) fn merged_with(&self, snapshot: &Bytes) -> Option<Record> {
         let encoded = snapshot.slice_ref(snapshot.strip_prefix(&self.checksum)?);
         let mut record = Record::decode(&encoded).ok()?;
@@ -65,8 +65,8 @@ impl Head {
     }
 }
 
-/// The number of siblings and tombstone intervals.
-pub(crate) fn entries_of(record: &Record) -> u64 {
+/// Returns the number of siblings plus tombstone intervals in a record.
+pub(crate) fn entry_count(record: &Record) -> u64 {
     (record.live().len() + record.tombstones().interval_count()) as u64
 }
 
@@ -82,12 +82,12 @@ pub(crate) fn assemble(row_in: impl Fn(Family) -> Option<Bytes>) -> Option<Recor
     }
 }
 
-/// The record with this storage key, without side effects. `None` if it is absent or damaged.
+/// Reads the record with this storage key without side effects. `None` if it is absent or damaged.
 pub(crate) fn peek_record(disk: &MemoryDisk, row: &[u8]) -> Option<Record> {
     assemble(|family| disk.peek(family, row))
 }
 
-/// The client's key in the storage key of a record. It follows the partition and the bucket id.
+/// Extracts the client's key from a record's storage key, after the partition and bucket id.
 pub(crate) fn key_of(row: &[u8]) -> String {
     String::from_utf8_lossy(&row[PARTITION_BYTES + 16..]).into_owned()
 }

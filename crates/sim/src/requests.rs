@@ -11,13 +11,14 @@ use crate::clients::TIMEOUT_MS_MAX;
 /// How long a client waits after its request's deadline before it gives up.
 const CLIENT_SLACK_US: u64 = 500_000;
 
-/// Sets these properties of a bucket, and creates it if necessary.
+/// Builds a request that sets bucket properties, creating the bucket if necessary.
 pub(crate) fn set_bucket(bucket: impl Into<String>, changes: PropertyChanges) -> Request {
-    let (bucket, action) = (bucket.into(), BucketAction::Set(changes));
+    let bucket = bucket.into();
+    let action = BucketAction::Set(changes);
     Request::Bucket(BucketRequest { bucket, action })
 }
 
-pub(crate) fn of_kind(kind: BucketKind) -> PropertyChanges {
+pub(crate) fn properties_with_kind(kind: BucketKind) -> PropertyChanges {
     PropertyChanges {
         kind: Some(kind),
         ..PropertyChanges::default()
@@ -29,8 +30,8 @@ pub(crate) fn write_one(key: KeyWrite, options: Options) -> Request {
     Request::Write(Write { keys, options })
 }
 
-/// The options of a read that waits for this quorum.
-pub(crate) fn reading(r: Quorum) -> Options {
+/// Returns default options with the read quorum `r`.
+pub(crate) fn read_options(r: Quorum) -> Options {
     Options {
         r: Some(r),
         ..Options::default()
@@ -41,8 +42,8 @@ pub(crate) fn draw_timeout_ms(rng: &mut impl Rng) -> u32 {
     rng.random_range(200..TIMEOUT_MS_MAX)
 }
 
-/// The header of a request with this timeout.
-pub(crate) fn within(timeout_ms: u32) -> Header {
+/// Returns a request header with this timeout.
+pub(crate) fn header_with_timeout(timeout_ms: u32) -> Header {
     Header {
         timeout_ms,
         ..Header::default()

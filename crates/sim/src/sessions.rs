@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::history::{Kind, Operation};
 
-/// After more rejections in a row than this, a client begins a new session. The reason is that
-/// nodes may have lost what the old session had seen.
+/// The number of consecutive rejections that a client tolerates before it starts a new session,
+/// since nodes may have lost what the old one had seen.
 const REJECTED_MAX: u32 = 5;
 
 /// A client's session. `T` is the type of the session state that nodes send.
@@ -20,8 +20,8 @@ pub struct Session<T> {
 }
 
 impl<T: Clone> Session<T> {
-    /// A session that has seen nothing yet. Its number must be new among the client's sessions. If
-    /// the client begins another session later, that one gets the next number.
+    /// Creates an empty session. `number` must be unique among the client's sessions; its
+    /// successors count up from it.
     #[must_use]
     pub fn new(number: usize) -> Self {
         Session {
@@ -52,15 +52,15 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// Call this when the client's contexts of a key have become invalid. If the client cannot know
-    /// what a put in its session replaces, it needed these contexts. So it begins a new session.
-    pub fn forgot(&mut self, key: &str) {
+    /// Handles the invalidation of a key's contexts. Starts a new session if the client relied on
+    /// them to know which values a put replaces.
+    pub fn on_contexts_invalidated(&mut self, key: &str) {
         if self.replaces(key).is_none() {
             *self = Session::new(self.number + 1);
         }
     }
 
-    /// Counts a rejection. After too many in a row, the client begins a new session.
+    /// Counts a rejection, and starts a new session after too many consecutive ones.
     pub fn was_rejected(&mut self) {
         self.rejected += 1;
         if self.rejected > REJECTED_MAX {
@@ -75,24 +75,24 @@ impl<T: Clone> Session<T> {
     }
 
     /// Stores the session state as [`Session::observe`] does, and updates the values that the next
-    /// put replaces. `found` has the values in the response to a put, if it showed any.
+    /// put replaces. `found` holds the values that the response to a put returned, if any.
     pub fn took(&mut self, op: &Operation, token: T, found: Option<&[u64]>) {
-        let is_left = |value: &u64| !op.seen.as_ref().is_some_and(|seen| seen.contains(value));
+        let survives = |value: &u64| !op.seen.as_ref().is_some_and(|seen| seen.contains(value));
         let mut values = match &op.kind {
-            Kind::Get(shown) => Some(shown.clone()),
-            // Such a write has removed all values that there were.
+            Kind::Get(returned) => Some(returned.clone()),
+            // A write that reads first has removed all existing values.
             _ if op.reads_first() => Some(Vec::new()),
             _ => self
                 .replaces(&op.key)
-                .map(|values| values.into_iter().filter(is_left).collect()),
+                .map(|values| values.into_iter().filter(survives).collect()),
         };
         if let Some(found) = found {
-            // If the response lacks some of these values, the client cannot know why. The node may
-            // never have had them, or may know that they were removed.
+            // If the response omits some of these values, the client cannot tell whether the node
+            // never had them or knows that they were removed.
             values = values.filter(|values| values.iter().all(|value| found.contains(value)));
         }
-        let own = Some(op.id).filter(|_| op.kind == Kind::Put);
-        for value in own.iter().chain(found.unwrap_or_default()) {
+        let written = (op.kind == Kind::Put).then_some(op.id);
+        for value in written.iter().chain(found.unwrap_or_default()) {
             if let Some(values) = values.as_mut().filter(|values| !values.contains(value)) {
                 values.push(*value);
             }

@@ -6,12 +6,12 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::profile::Profile;
 
-/// The regions of a cluster that has more than one. The nodes are distributed over them evenly.
+/// The regions of a multi-region cluster. Nodes are distributed evenly across them.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// The region to which the buckets with CRDTs are restricted, if there is more than one.
+/// The region to which CRDT buckets are restricted in a multi-region cluster.
 pub(crate) const HOME: &str = REGIONS[0];
 
-/// The region of a node.
+/// Returns a node's region, assigned round-robin.
 pub(crate) fn region_of(node: usize, regions: usize) -> &'static str {
     match regions {
         1 => "here",
@@ -19,25 +19,24 @@ pub(crate) fn region_of(node: usize, regions: usize) -> &'static str {
     }
 }
 
-/// Draws the number of machines in each region. In half of the seeds, each node has its own. These
-/// seeds run as if nodes could not share machines.
+/// Draws the number of machines per region. In half of the seeds, every node has its own machine.
 pub(crate) fn draw_machines(seed: u64, profile: &Profile, nodes: usize) -> usize {
     let mut rng = ChaCha12Rng::seed_from_u64(seed);
     rng.set_stream(2);
-    let most = (nodes + profile.spares).div_ceil(profile.regions);
+    let machines_max = (nodes + profile.spares).div_ceil(profile.regions);
     if rng.random_bool(0.5) {
-        most
+        machines_max
     } else {
-        rng.random_range(usize::from(profile.copies)..=most)
+        rng.random_range(usize::from(profile.copies)..=machines_max)
     }
 }
 
-/// The first node on the machine of this node. All nodes of a machine are in the same region.
+/// Returns the lowest node id on this node's machine. All nodes of a machine are in one region.
 pub(crate) fn first_on_machine(node: usize, regions: usize, machines: usize) -> usize {
     node % (regions * machines)
 }
 
-/// The description of a node of the simulated cluster.
+/// Builds the layout entry of simulated node `i`.
 pub(crate) fn node_spec(i: usize, weight: u32, regions: usize, machines: usize) -> NodeSpec {
     let first = first_on_machine(i, regions, machines);
     NodeSpec {

@@ -3,48 +3,46 @@
 //! The rules are those of [`oracle`](crate::oracle), applied to values that consist of parts:
 //!
 //! - A write *adds* a name to an object: an element to a set, a text to a register, or an increment
-//!   to a counter. The increments of a counter are powers of four, some of them negative. So the
-//!   sum shows which increments it contains, and how often.
-//! - If a write was acknowledged, the name that it added is there, unless a removal may have
-//!   removed it. A removal has the context of a read, or no context. With a context, it removes
-//!   only names that the read showed. Without one, it removes everything that a read quorum has.
-//! - If an acknowledged removal certainly saw a name, the name never returns. If an element was
-//!   added several times, this holds only if the removal saw each of these additions.
-//! - A name is there only if a client added it and the write was not rejected. No increment counts
-//!   twice, no matter how often it was sent.
-//! - If a majority of the primaries responds to a read, and no fallbacks take part, it shows all
-//!   names whose writes were acknowledged before it began. It shows no names that were removed
-//!   before.
-//! - A register or a last-writer-wins value has exactly one text. It is the text of the last write,
-//!   except that writes within the allowed clock skew may win in any order.
-//! - If an operation was under way when a disk lost data, its effect may be there or not.
+//!   to a counter. Increments are positive or negative powers of four, so a sum reveals which
+//!   increments it contains, and how often.
+//! - The name that an acknowledged write added is present, unless a removal may have removed it. A
+//!   removal with the context of a read removes only the names that the read returned. Without a
+//!   context, it removes everything that a read quorum has.
+//! - A name that an acknowledged removal definitely saw never reappears. If an element was added
+//!   several times, this holds only if the removal saw every addition.
+//! - A name is present only if a client added it and the write was not rejected. No increment
+//!   counts twice, no matter how often it was sent.
+//! - A read from a majority of the primaries, without fallbacks, returns all names whose writes
+//!   were acknowledged before it began, and no names that were removed before it began.
+//! - A register or last-writer-wins value has exactly one text: that of the last write, except that
+//!   writes within the allowed clock skew may win in any order.
+//! - An operation that was in flight when a disk lost data may or may not have taken effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use quorate_crdt::Value;
-
-use crate::clients::SKEW_US;
 use quorate_protocol::BucketKind;
 
+use crate::clients::SKEW_US;
 use crate::history::Outcome;
 
 /// The names in an object, and how often each occurs.
 pub type Names = BTreeMap<String, u32>;
 
-/// The result of a read of a key, with its times.
+/// The result of reading a key, with its start and end time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Snapshot {
     /// When the read began.
     pub start: u64,
-    /// The completion time.
+    /// When the read completed.
     pub end: u64,
-    /// Whether the read certainly included every write that was acknowledged before it began.
+    /// Whether the read is guaranteed to observe every write acknowledged before it began.
     pub strict: bool,
-    /// The number of the session of the read, if it was part of one. The read then certainly
-    /// included everything that the session had done before.
+    /// The read's session number, if any. A read in a session is guaranteed to observe all earlier
+    /// operations of that session.
     pub session: Option<usize>,
-    /// The names in each object. An object is identified by its key and the fields that lead to it.
+    /// The names in each object. An object is identified by its key and field path.
     pub shown: BTreeMap<String, Names>,
 }
 
@@ -53,35 +51,33 @@ pub struct Snapshot {
 pub enum Effect {
     /// Adds a name.
     Add(String),
-    /// Removes a name, or all names in this object and in the objects below it. If there is a read,
-    /// only what that read showed is removed. Otherwise, everything that a read quorum has is
-    /// removed.
+    /// Removes one name, or all names in this object and its nested objects. Given a read, removes
+    /// only what that read returned, and otherwise everything that a read quorum has.
     Remove(Option<String>, Option<Rc<Snapshot>>),
     /// Reads the contents.
     Read(Rc<Snapshot>),
 }
 
-/// One operation, even if its request was sent several times.
+/// A client operation on a CRDT, including all its retries.
 #[derive(Clone, Debug)]
 pub struct CrdtEvent {
-    /// The number of the operation.
+    /// The operation's id.
     pub id: u64,
-    /// The object: a key, or a key and the fields in it that lead to the object, separated by
-    /// slashes.
+    /// The target object: a key, optionally followed by a slash-separated field path.
     pub object: String,
     /// The requested operation.
     pub effect: Effect,
-    /// When it began.
+    /// When the operation began.
     pub start: u64,
-    /// When its outcome was known.
+    /// When the client learned the outcome.
     pub end: u64,
-    /// Its outcome.
+    /// The outcome that the client observed.
     pub outcome: Outcome,
     /// How often the client sent its request.
     pub attempts: u32,
     /// Whether only primaries took part, and no node has lost data in this run.
     pub strict: bool,
-    /// Whether disks may have lost it.
+    /// Whether the operation may have been lost with a disk.
     pub fragile: bool,
     /// The number of the client's session, if the operation was part of one.
     pub session: Option<usize>,
@@ -90,19 +86,19 @@ pub struct CrdtEvent {
 /// How many increments of one counter can be distinguished.
 pub const SLOTS: u32 = 30;
 
-/// The amount of the increment with this number.
+/// Returns the amount of the increment in this slot: a positive or negative power of four.
 #[must_use]
-pub fn amount(slot: u32) -> i64 {
+pub fn increment_amount(slot: u32) -> i64 {
     let amount = 1i64 << (2 * slot);
     if slot % 3 == 2 { -amount } else { amount }
 }
 
-/// The increments that a sum contains, and how often it contains each. `None` if no increments give
-/// this sum.
-fn increments(mut sum: i128) -> Option<Names> {
+/// Decomposes a sum into its increments and their multiplicities. Returns `None` if no combination
+/// of increments yields this sum.
+fn decompose_sum(mut sum: i128) -> Option<Names> {
     let mut names = Names::new();
     for slot in 0..SLOTS {
-        let sign = i128::from(amount(slot).signum());
+        let sign = i128::from(increment_amount(slot).signum());
         let count = (sum * sign).rem_euclid(4);
         sum = (sum - sign * count) / 4;
         if count > 0 {
@@ -112,8 +108,8 @@ fn increments(mut sum: i128) -> Option<Names> {
     (sum == 0).then_some(names)
 }
 
-/// The kinds whose values clients change by puts and by the operations of counters, sets and maps.
-/// Clients of kind `redis` send other requests.
+/// The bucket kinds that clients update with puts and with counter, set and map operations. `redis`
+/// buckets take different requests.
 pub(crate) const KINDS: [BucketKind; 5] = [
     BucketKind::MultiValue,
     BucketKind::Lww,
@@ -122,9 +118,8 @@ pub(crate) const KINDS: [BucketKind; 5] = [
     BucketKind::Map,
 ];
 
-/// Adds the names in a value to `into`, separately for each object.
+/// Collects the names in a value into `into`, by object.
 pub fn flatten(object: &str, value: &Value, into: &mut BTreeMap<String, Names>) {
-    let once = |names: &mut dyn Iterator<Item = &String>| names.map(|n| (n.clone(), 1)).collect();
     let names = match value {
         Value::Map(fields) => {
             for (field, value) in fields {
@@ -133,19 +128,22 @@ pub fn flatten(object: &str, value: &Value, into: &mut BTreeMap<String, Names>) 
             return;
         }
         Value::Counter(sum) => {
-            increments(*sum).unwrap_or_else(|| [(format!("the sum {sum}"), 1)].into())
+            decompose_sum(*sum).unwrap_or_else(|| [(format!("the sum {sum}"), 1)].into())
         }
-        Value::Set(elements) => once(&mut elements.iter()),
+        Value::Set(elements) => elements
+            .iter()
+            .map(|element| (element.clone(), 1))
+            .collect(),
         Value::Flag => [("on".to_owned(), 1)].into(),
         Value::Register(text) => [(text.clone(), 1)].into(),
-        // The clients of `redis` have a check of their own.
+        // Redis workloads have their own checks.
         Value::Redis(value) => [(format!("{value:?}"), 1)].into(),
     };
     into.insert(object.to_owned(), names);
 }
 
-/// Whether an object keeps only one text: the one that was written last.
-fn keeps_one(object: &str) -> bool {
+/// Whether an object keeps only the most recently written text.
+fn is_last_writer_wins(object: &str) -> bool {
     object.starts_with("lww") || object.ends_with("_register")
 }
 
@@ -154,8 +152,8 @@ fn is_counter(object: &str) -> bool {
     object.starts_with("counter") || object.ends_with("_counter")
 }
 
-/// The latest time at which an operation may have taken effect.
-fn latest(event: &CrdtEvent) -> u64 {
+/// Returns the latest time at which an operation may have taken effect.
+fn latest_effect_time(event: &CrdtEvent) -> u64 {
     match event.outcome {
         Outcome::Unknown => u64::MAX,
         Outcome::Ok | Outcome::Fail => event.end,
@@ -165,21 +163,21 @@ fn latest(event: &CrdtEvent) -> u64 {
 /// Facts about a seed that influence which write wins.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timing {
-    /// The number of nodes whose clocks jumped. If it is only one, that node notices, and
-    /// timestamps no writes. If several clocks jumped, their nodes may have considered each other's
-    /// clocks right. Then nothing is checked about timestamps.
+    /// The number of nodes whose clocks jumped. A single such node detects the jump and stops
+    /// timestamping writes. Several may confirm each other's time, so timestamps are then not
+    /// checked.
     pub clocks_jumped: usize,
     /// Maximum time in microseconds until a request reaches its coordinator.
     pub late_us: u64,
-    /// Whether a disk has lost data. Then a removal may have removed the latest write and missed
-    /// an earlier one, because its replica had lost the earlier one.
+    /// Whether a disk has lost data. A removal may then have removed the latest write but missed an
+    /// earlier one that its replica had lost.
     pub has_lost_data: bool,
 }
 
 impl Timing {
-    /// The latest time at which a coordinator with a correct clock may have timestamped a write.
-    /// The timestamp alone decides which write wins, even if a write reaches the other replicas
-    /// late. So a write of unknown outcome does not win over later writes.
+    /// Returns the latest timestamp that a coordinator with a correct clock may have given a write.
+    /// The timestamp alone decides the winner, even if replication is delayed, so a write with an
+    /// unknown outcome cannot win over later writes.
     fn timestamp_max(self, write: &CrdtEvent) -> u64 {
         match write.outcome {
             Outcome::Unknown => write.end.saturating_add(self.late_us),
@@ -188,8 +186,8 @@ impl Timing {
     }
 }
 
-/// Checks all operations, and what a read of all keys from all replicas showed at rest. Returns the
-/// violations.
+/// Checks all operations against each other and against `at_rest`, the final read of all keys from
+/// all replicas. Returns the violations.
 #[must_use]
 pub fn check_history(
     events: &[CrdtEvent],
@@ -205,11 +203,13 @@ pub fn check_history(
             objects.entry(&event.object).or_default().insert(name);
         }
     }
-    let reads = events.iter().filter(|event| event.outcome == Outcome::Ok);
-    let reads = reads.filter_map(|event| match &event.effect {
-        Effect::Read(seen) => Some((format!("read {}", event.id), &**seen)),
-        _ => None,
-    });
+    let reads = events
+        .iter()
+        .filter(|event| event.outcome == Outcome::Ok)
+        .filter_map(|event| match &event.effect {
+            Effect::Read(seen) => Some((format!("read {}", event.id), &**seen)),
+            _ => None,
+        });
     let rest = Snapshot {
         start: u64::MAX,
         end: u64::MAX,
@@ -218,18 +218,18 @@ pub fn check_history(
         shown: at_rest.clone(),
     };
     let all: Vec<(String, &Snapshot)> = reads.chain([("at rest".to_owned(), &rest)]).collect();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let nothing = Names::new();
-    for (whose, seen) in &all {
-        // A read shows only one key.
+    for (reader, seen) in &all {
+        // Each read covers only one key.
         for (object, names) in &seen.shown {
             for (name, count) in names {
                 let was_added = objects
                     .get(object.as_str())
                     .is_some_and(|n| n.contains(name.as_str()));
                 if !was_added {
-                    found.push(format!(
-                        "{object}, {whose}: {name} is there, but nobody added it"
+                    violations.push(format!(
+                        "{object}, {reader}: {name} is there, but nobody added it"
                     ));
                 }
                 let is_resent = || {
@@ -237,13 +237,16 @@ pub fn check_history(
                     all.any(|e| e.attempts > 1)
                 };
                 if *count > 1 && !(jumped && is_resent()) {
-                    found.push(format!("{object}, {whose}: {name} counts {count} times"));
+                    violations.push(format!("{object}, {reader}: {name} counts {count} times"));
                 }
             }
         }
         for (object, names) in &objects {
-            let covers_object =
-                seen.end == u64::MAX || seen.shown.keys().any(|key| root(key) == root(object));
+            let covers_object = seen.end == u64::MAX
+                || seen
+                    .shown
+                    .keys()
+                    .any(|key| root_key(key) == root_key(object));
             if !covers_object {
                 continue;
             }
@@ -251,38 +254,38 @@ pub fn check_history(
             let checker = ReadChecker {
                 events,
                 object,
-                whose,
+                whose: reader,
                 seen,
                 jumped,
             };
-            if keeps_one(object) {
-                checker.one(shown, timing, &mut found);
+            if is_last_writer_wins(object) {
+                checker.check_register(shown, timing, &mut violations);
             } else {
                 for name in names {
-                    checker.name(name, shown.contains_key(*name), &mut found);
+                    checker.check_name(name, shown.contains_key(*name), &mut violations);
                 }
             }
         }
     }
-    found
+    violations
 }
 
-/// The key that contains an object.
+/// Returns the key that contains an object.
 #[must_use]
-pub fn root(object: &str) -> &str {
+pub fn root_key(object: &str) -> &str {
     object.split('/').next().unwrap_or(object)
 }
 
 /// Whether an operation adds this name to this object.
 fn adds(event: &CrdtEvent, object: &str, name: &str) -> bool {
-    event.object == object && matches!(&event.effect, Effect::Add(of) if of == name)
+    event.object == object && matches!(&event.effect, Effect::Add(added) if added == name)
 }
 
-/// One read, which is checked for one object.
+/// Checks one object in the result of one read.
 struct ReadChecker<'a> {
     events: &'a [CrdtEvent],
     object: &'a str,
-    /// How violations describe the read.
+    /// The read's name in violation messages.
     whose: &'a str,
     seen: &'a Snapshot,
     /// Whether the clock of any node had jumped.
@@ -290,8 +293,8 @@ struct ReadChecker<'a> {
 }
 
 impl ReadChecker<'_> {
-    /// The removals that may have happened and may have removed this name, or any name if `name` is
-    /// `None`. Each removal is returned with the read on which it is based.
+    /// Returns the removals that may have removed `name`, or any name if it is `None`. Each comes
+    /// with the read that supplied its context.
     fn removals<'e>(
         &'e self,
         name: Option<&'e str>,
@@ -303,17 +306,17 @@ impl ReadChecker<'_> {
             };
             let rest = self.object.strip_prefix(event.object.as_str())?;
             let is_below = rest.is_empty() || rest.starts_with('/');
-            let is_of_it = only.is_none() || (rest.is_empty() && only.as_deref() == name);
-            (is_below && is_of_it).then_some((event, seen.as_deref()))
+            let matches_name = only.is_none() || (rest.is_empty() && only.as_deref() == name);
+            (is_below && matches_name).then_some((event, seen.as_deref()))
         })
     }
 
-    /// Whether this read certainly included the effect of an earlier operation.
-    fn meets(&self, other: &CrdtEvent) -> bool {
+    /// Whether this read is guaranteed to observe an earlier operation.
+    fn must_observe(&self, other: &CrdtEvent) -> bool {
         self.seen.strict || (self.seen.session.is_some() && self.seen.session == other.session)
     }
 
-    /// Whether a read showed this name in the object.
+    /// Whether a read returned this name in the object.
     fn shows(&self, seen: &Snapshot, name: &str) -> bool {
         let shown = seen.shown.get(self.object);
         shown.is_some_and(|names| names.contains_key(name))
@@ -329,13 +332,13 @@ impl ReadChecker<'_> {
     ) -> bool {
         match seen {
             Some(seen) => self.shows(seen, name) && added.start <= seen.end,
-            None => added.start <= latest(removal),
+            None => added.start <= latest_effect_time(removal),
         }
     }
 
-    /// Whether a removal certainly removed what another operation added. `is_only` says whether no
+    /// Whether a removal definitely removed what another operation added. `is_only` is true if no
     /// other operation added the same name.
-    fn surely_removes(
+    fn definitely_removes(
         &self,
         removal: &CrdtEvent,
         seen: Option<&Snapshot>,
@@ -353,18 +356,21 @@ impl ReadChecker<'_> {
         saw && removal.outcome == Outcome::Ok && !removal.fragile
     }
 
-    /// Checks whether a name may be there, or may be missing.
-    fn name(&self, name: &str, is_there: bool, found: &mut Vec<String>) {
-        let (object, whose) = (self.object, self.whose);
-        let all = self.events.iter().filter(|e| adds(e, object, name));
-        let all: Vec<&CrdtEvent> = all
+    /// Checks that the history permits the presence or absence of `name` in this read.
+    fn check_name(&self, name: &str, is_present: bool, violations: &mut Vec<String>) {
+        let object = self.object;
+        let whose = self.whose;
+        let all: Vec<&CrdtEvent> = self
+            .events
+            .iter()
+            .filter(|e| adds(e, object, name))
             .filter(|e| e.outcome != Outcome::Fail && e.start <= self.seen.end)
             .collect();
-        if !is_there {
+        if !is_present {
             let lost = all.iter().find(|added| {
                 added.outcome == Outcome::Ok
                     && !added.fragile
-                    && self.meets(added)
+                    && self.must_observe(added)
                     && added.end < self.seen.start
                     && !self.removals(Some(name)).any(|(removal, seen)| {
                         removal.start <= self.seen.end
@@ -372,7 +378,7 @@ impl ReadChecker<'_> {
                     })
             });
             if let Some(lost) = lost {
-                found.push(format!(
+                violations.push(format!(
                     "{object}, {whose}: {name} is missing, but operation {} added it and nobody \
                      removed it",
                     lost.id
@@ -384,45 +390,45 @@ impl ReadChecker<'_> {
         let is_at_rest = self.seen.end == u64::MAX;
         let gone = all.iter().all(|added| {
             self.removals(Some(name)).any(|(removal, seen)| {
-                // If an increment was sent again, two coordinators may have counted it. A removal
-                // may have seen only one of these copies. The other copy then shows until some
-                // replica knows both. Also, if a clock jumped, its node may delete idempotency
-                // records too early.
+                // Two coordinators may have counted a retried increment, and a removal may have
+                // seen only one of the duplicates. The other remains visible until some replica
+                // knows both. A node whose clock jumped may also delete idempotency records too
+                // early.
                 let may_show = is_counter(object)
                     && added.attempts > 1
                     && (self.jumped || (!is_at_rest && seen.is_some()));
-                self.meets(removal)
+                self.must_observe(removal)
                     && !may_show
                     && removal.end < self.seen.start
-                    && self.surely_removes(removal, seen, added, name, is_only)
+                    && self.definitely_removes(removal, seen, added, name, is_only)
             })
         });
         if gone {
-            found.push(format!(
+            violations.push(format!(
                 "{object}, {whose}: {name} is there, but every write of it was removed or rejected"
             ));
         }
     }
 
-    /// Checks that a read shows the last write of its own session, or a write of another client.
-    fn last_of_session(&self, shown: &Names, found: &mut Vec<String>) {
+    /// Checks that a read returns its own session's last write, or another client's write.
+    fn check_session_order(&self, shown: &Names, violations: &mut Vec<String>) {
         let own = self.events.iter().filter(|e| {
             e.object == self.object && e.session.is_some() && e.session == self.seen.session
         });
-        let sure =
+        let precedes_read =
             |e: &&CrdtEvent| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
-        let own: Vec<&CrdtEvent> = own.filter(sure).collect();
-        // Only removals from `lww` values count as writes. Other removals may have removed only
-        // what a read had shown.
+        let own: Vec<&CrdtEvent> = own.filter(precedes_read).collect();
+        // Only removals of `lww` values count as writes, because other removals may cover only what
+        // an earlier read returned.
         let is_write = |e: &&&CrdtEvent| match e.effect {
             Effect::Add(_) => true,
             Effect::Remove(..) => self.object.starts_with("lww"),
             Effect::Read(_) => false,
         };
-        for (at, write) in own.iter().enumerate() {
-            let stands = matches!(&write.effect, Effect::Add(text) if shown.contains_key(text));
-            if let Some(later) = own[at + 1..].iter().find(is_write).filter(|_| stands) {
-                found.push(format!(
+        for (index, write) in own.iter().enumerate() {
+            let is_visible = matches!(&write.effect, Effect::Add(text) if shown.contains_key(text));
+            if is_visible && let Some(later) = own[index + 1..].iter().find(is_write) {
+                violations.push(format!(
                     "{}, {}: shows the value of operation {}, but its session wrote again in \
                      operation {}",
                     self.object, self.whose, write.id, later.id
@@ -431,14 +437,14 @@ impl ReadChecker<'_> {
         }
     }
 
-    /// Checks an object that keeps only one text: that this text is right, or that it may be
-    /// missing.
-    fn one(&self, shown: &Names, timing: Timing, found: &mut Vec<String>) {
-        let (object, whose) = (self.object, self.whose);
+    /// Checks that a last-writer-wins object has the correct text, or is allowed to be empty.
+    fn check_register(&self, shown: &Names, timing: Timing, violations: &mut Vec<String>) {
+        let object = self.object;
+        let whose = self.whose;
         if timing.clocks_jumped > 1 {
             return;
         }
-        self.last_of_session(shown, found);
+        self.check_session_order(shown, violations);
         if !self.seen.strict {
             return;
         }
@@ -447,19 +453,20 @@ impl ReadChecker<'_> {
             matches!(e.effect, Effect::Add(_)) && e.object == object && e.outcome != Outcome::Fail
         };
         let writes = || self.events.iter().filter(written);
-        let sure =
+        let precedes_read =
             |e: &&CrdtEvent| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
         let skew_us = 2 * SKEW_US;
         match &texts[..] {
             [] => {
-                let lost = writes().filter(sure).find(|write| {
+                let lost = writes().filter(precedes_read).find(|write| {
                     let mut removals = self.removals(None);
                     !removals.any(|(r, _)| {
-                        latest(r).saturating_add(skew_us) >= write.start && r.start <= self.seen.end
+                        latest_effect_time(r).saturating_add(skew_us) >= write.start
+                            && r.start <= self.seen.end
                     })
                 });
                 if let Some(lost) = lost {
-                    found.push(format!(
+                    violations.push(format!(
                         "{object}, {whose}: no value is there, but operation {} wrote one and \
                          nobody removed it",
                         lost.id
@@ -468,7 +475,7 @@ impl ReadChecker<'_> {
             }
             [text] => {
                 let Some(own) = writes().find(|e| adds(e, object, text)) else {
-                    return found.push(format!(
+                    return violations.push(format!(
                         "{object}, {whose}: {text} is there, but its write was rejected"
                     ));
                 };
@@ -476,22 +483,22 @@ impl ReadChecker<'_> {
                     let mut removals = self.removals(None);
                     timing.has_lost_data
                         && removals.any(|(r, _)| {
-                            latest(r).saturating_add(skew_us) >= write.start
+                            latest_effect_time(r).saturating_add(skew_us) >= write.start
                                 && r.start <= self.seen.end
                         })
                 };
-                let later = writes().filter(sure).find(|write| {
+                let later = writes().filter(precedes_read).find(|write| {
                     write.start > timing.timestamp_max(own).saturating_add(skew_us)
                         && !may_be_removed(write)
                 });
                 if let Some(later) = later {
-                    found.push(format!(
+                    violations.push(format!(
                         "{object}, {whose}: {text} is there, but operation {} wrote later",
                         later.id
                     ));
                 }
             }
-            _ => found.push(format!(
+            _ => violations.push(format!(
                 "{object}, {whose}: there are several values: {texts:?}"
             )),
         }
@@ -506,12 +513,15 @@ mod tests {
 
     #[test]
     fn a_sum_identifies_its_increments() {
-        let all: i128 = (0..SLOTS).map(|slot| i128::from(amount(slot))).sum();
-        assert_eq!(increments(all).unwrap().len(), SLOTS as usize);
-        let some = increments(i128::from(amount(2) * 2 + amount(7))).unwrap();
+        let all: i128 = (0..SLOTS)
+            .map(|slot| i128::from(increment_amount(slot)))
+            .sum();
+        assert_eq!(decompose_sum(all).unwrap().len(), SLOTS as usize);
+        let some =
+            decompose_sum(i128::from(increment_amount(2) * 2 + increment_amount(7))).unwrap();
         assert_eq!(some, [("2".to_owned(), 2), ("7".to_owned(), 1)].into());
-        assert_eq!(increments(0), Some(Names::new()));
-        assert_eq!(increments(1 << 100), None);
+        assert_eq!(decompose_sum(0), Some(Names::new()));
+        assert_eq!(decompose_sum(1 << 100), None);
     }
 
     fn event(id: u64, effect: Effect, times: Range<u64>) -> CrdtEvent {
@@ -548,33 +558,33 @@ mod tests {
         [("set-0".to_owned(), names.collect())].into()
     }
 
-    fn found(events: &[CrdtEvent], at_rest: &[(&str, u32)]) -> Vec<String> {
+    fn violations_of(events: &[CrdtEvent], at_rest: &[(&str, u32)]) -> Vec<String> {
         check_history(events, &shown(at_rest), Timing::default())
     }
 
     #[test]
-    fn an_added_element_is_there_once_unless_it_was_removed() {
+    fn an_added_element_appears_once_unless_removed() {
         let one = [add(0, "a", 0..1)];
-        assert_eq!(found(&one, &[("a", 1)]), Vec::<String>::new());
-        assert!(found(&one, &[])[0].contains("nobody removed"));
-        assert!(found(&one, &[("a", 2)])[0].contains("counts 2 times"));
-        assert!(found(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
+        assert_eq!(violations_of(&one, &[("a", 1)]), Vec::<String>::new());
+        assert!(violations_of(&one, &[])[0].contains("nobody removed"));
+        assert!(violations_of(&one, &[("a", 2)])[0].contains("counts 2 times"));
+        assert!(violations_of(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
         let remove = |seen| event(1, Effect::Remove(Some("a".to_owned()), seen), 4..5);
         let read = seen(&[("a", 1)], 2..3);
         let both = [add(0, "a", 0..1), remove(Some(read.clone()))];
-        assert_eq!(found(&both, &[]), Vec::<String>::new());
-        assert!(found(&both, &[("a", 1)])[0].contains("was removed"));
-        // Another client adds the element again. The removal has not seen that.
+        assert_eq!(violations_of(&both, &[]), Vec::<String>::new());
+        assert!(violations_of(&both, &[("a", 1)])[0].contains("was removed"));
+        // Another client re-adds the element concurrently with the removal.
         let again = [both[0].clone(), both[1].clone(), add(2, "a", 4..6)];
-        assert_eq!(found(&again, &[("a", 1)]), Vec::<String>::new());
-        assert!(found(&again, &[])[0].contains("operation 2 added"));
+        assert_eq!(violations_of(&again, &[("a", 1)]), Vec::<String>::new());
+        assert!(violations_of(&again, &[])[0].contains("operation 2 added"));
         let blind = [add(0, "a", 0..1), remove(None)];
-        assert_eq!(found(&blind, &[]), Vec::<String>::new());
-        assert!(!found(&blind, &[("a", 1)]).is_empty());
+        assert_eq!(violations_of(&blind, &[]), Vec::<String>::new());
+        assert!(!violations_of(&blind, &[("a", 1)]).is_empty());
         let mut unknown = blind.clone();
         unknown[1].outcome = Outcome::Unknown;
-        assert_eq!(found(&unknown, &[("a", 1)]), Vec::<String>::new());
-        assert_eq!(found(&unknown, &[]), Vec::<String>::new());
+        assert_eq!(violations_of(&unknown, &[("a", 1)]), Vec::<String>::new());
+        assert_eq!(violations_of(&unknown, &[]), Vec::<String>::new());
     }
 
     #[test]
@@ -582,13 +592,16 @@ mod tests {
         let read = |names: &[(&str, u32)]| event(1, Effect::Read(seen(names, 2..3)), 2..3);
         let with = |names: &[(&str, u32)]| [add(0, "a", 0..1), add(2, "b", 4..5), read(names)];
         let rest = [("a", 1), ("b", 1)];
-        assert_eq!(found(&with(&[("a", 1)]), &rest), Vec::<String>::new());
-        assert!(found(&with(&[]), &rest)[0].contains("read 1: a is missing"));
-        assert!(found(&with(&rest), &rest)[0].contains("read 1: b is there"));
+        assert_eq!(
+            violations_of(&with(&[("a", 1)]), &rest),
+            Vec::<String>::new()
+        );
+        assert!(violations_of(&with(&[]), &rest)[0].contains("read 1: a is missing"));
+        assert!(violations_of(&with(&rest), &rest)[0].contains("read 1: b is there"));
     }
 
     #[test]
-    fn the_last_text_wins() {
+    fn the_last_write_to_a_register_wins() {
         let write = |id: u64, times| CrdtEvent {
             object: "lww-0".to_owned(),
             ..add(id, &format!("w{id}"), times)

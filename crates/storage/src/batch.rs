@@ -10,7 +10,7 @@ use crate::Family;
 /// its node in the memtable.
 const OP_OVERHEAD_BYTES: usize = 64;
 
-/// One change of one entry, or of a range of entries.
+/// A change to one entry or a range of entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Op {
     /// The column family of the entry.
@@ -28,7 +28,7 @@ pub enum OpKind {
     Put(Bytes),
     /// Deletes the entry.
     Delete,
-    /// Deletes all entries up to this key, which is excluded.
+    /// Deletes all entries up to, but excluding, this key.
     DeleteRange(Bytes),
 }
 
@@ -89,7 +89,8 @@ impl Batch {
     /// numbers, so the range would also hide later puts.
     pub fn delete_range(&mut self, family: Family, from: impl Into<Bytes>, to: impl Into<Bytes>) {
         assert_ne!(family, Family::Vnodes, "this family has no range deletes");
-        let (key, to) = (from.into(), to.into());
+        let key = from.into();
+        let to = to.into();
         if key < to {
             let kind = OpKind::DeleteRange(to);
             self.push(Op { family, key, kind });
@@ -146,7 +147,7 @@ impl IntoIterator for Batch {
 /// If `from > to`.
 pub fn remove_range<V>(entries: &mut BTreeMap<Bytes, V>, from: &Bytes, to: &Bytes) {
     let covered = entries.range::<Bytes, _>(from..to);
-    for key in Vec::from_iter(covered.map(|(key, _)| key.clone())) {
+    for key in covered.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
         entries.remove(&key);
     }
 }

@@ -19,8 +19,8 @@ pub enum StorageError {
         reason: String,
     },
     /// The disk could not be read, for example because the process has too many open files. Nothing
-    /// was changed, and a retry may succeed. The error says nothing about the stored data: treat it
-    /// neither as corruption nor as an absent key.
+    /// was changed, and a retry may succeed. The error implies nothing about the stored data: treat
+    /// it neither as corruption nor as an absent key.
     #[error("failed to read from {}: {reason}", family.name())]
     Io {
         /// The column family that was read.
@@ -28,9 +28,9 @@ pub enum StorageError {
         /// The message of the operating system or the engine.
         reason: String,
     },
-    /// An earlier write or sync failed. Everything that was reported as durable still is. Later
-    /// batches may or may not be on disk, and no further batch will be until the engine is opened
-    /// again.
+    /// An earlier write or sync failed. Everything already reported as durable remains so. Later
+    /// batches may or may not be on disk, and no further batch is written until the engine is
+    /// reopened.
     #[error("storage is read-only until reopened after a write failure: {reason}")]
     DiskFailed {
         /// The cause.
@@ -39,7 +39,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Whether a retry of the read may succeed. No corruption is known in this case.
+    /// Whether retrying the read may succeed, because the error does not indicate corruption.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, StorageError::Io { .. })
@@ -50,8 +50,8 @@ impl StorageError {
 /// is left out.
 struct PrintableKey<'a>(&'a [u8]);
 
-/// How many bytes of a key an error message shows. A key may have kilobytes, which is too much for
-/// a log line.
+/// The maximum number of key bytes in an error message. Keys can be kilobytes long, which is too
+/// much for a log line.
 const SHOWN_BYTES: usize = 64;
 
 impl std::fmt::Display for PrintableKey<'_> {
@@ -61,7 +61,8 @@ impl std::fmt::Display for PrintableKey<'_> {
         }
         let (head, rest) = self.0.split_at(SHOWN_BYTES / 2);
         let tail = &rest[rest.len() - SHOWN_BYTES / 2..];
-        let (head, tail) = (head.escape_ascii(), tail.escape_ascii());
+        let head = head.escape_ascii();
+        let tail = tail.escape_ascii();
         write!(f, "\"{head}...{tail}\" ({} bytes)", self.0.len())
     }
 }

@@ -1,12 +1,12 @@
-//! Feature levels, which say which releases can read a node's data.
+//! Feature levels, which determine which releases can read a node's data.
 
-/// A level of what nodes store and send. A version that knows a level also reads everything that
-/// belongs to earlier ones.
+/// A version number for the formats that nodes store and send. A release that supports a level can
+/// also read all earlier levels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FeatureLevel {
-    /// Its number, from 1.
+    /// The level's number, starting at 1.
     pub number: u32,
-    /// The first version of Quorate that knows it.
+    /// The first Quorate version that supports this level.
     pub since: &'static str,
 }
 

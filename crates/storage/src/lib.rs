@@ -32,9 +32,9 @@
 //! # Ok::<(), quorate_storage::StorageError>(())
 //! ```
 //!
-//! A synchronous read waits if its row is not in memory. So the caller first names the rows that it
-//! is about to read ([`Storage::prefetch`]), and does other work until other threads have read
-//! them.
+//! A synchronous read blocks if its row is not in memory. To avoid that, the caller first announces
+//! the rows that it is about to read ([`Storage::prefetch`]), and does other work while background
+//! threads load them.
 //!
 //! # What every engine guarantees
 //!
@@ -76,18 +76,17 @@ pub use prefetch::{
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
 ///
-/// Earlier builds cannot open a database that has a family which they do not know. Until the first
-/// release, a new family needs a new number of the format. After it, a node may create the family
-/// only when the level rises ([`Storage::mark_feature_level`]), and not at its first start.
+/// Older builds cannot open a database that contains an unknown family. Before the first release, a
+/// new family requires a new format number. After it, a node may only create the family when the
+/// feature level is raised ([`Storage::mark_feature_level`]), not at its first start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Family {
-    /// The records of keys: large entries, read one by one and scanned by partition.
+    /// One record per key: large entries, read individually and scanned by partition.
     Records,
-    /// The state of vnodes besides their records, such as their clocks: small entries that are
-    /// rewritten often.
+    /// Per-vnode state other than records, such as dot clocks: small entries that are rewritten
+    /// often.
     Vnodes,
-    /// The state of the node itself: a few entries. A corrupt key also has one until it is
-    /// repaired.
+    /// Node-level state: a few entries, plus one per corrupt key until that key is repaired.
     Meta,
     /// Hints: writes that this node stores for other nodes.
     Hints,
@@ -137,8 +136,8 @@ impl Family {
     }
 }
 
-/// The sequence number of a commit. It starts at 1 after each open and rises by one. `CommitSeq(0)`
-/// comes before all commits.
+/// A commit's sequence number. It starts at 1 after each open and increases by one per commit.
+/// `CommitSeq(0)` precedes all commits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct CommitSeq(pub u64);
 
@@ -159,7 +158,7 @@ pub enum DurabilityLevel {
     Synced,
 }
 
-/// How far the commits are durable. These numbers never fall while the engine is open.
+/// The last written and the last synced commit. Neither decreases while the engine is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DurableWatermark {
     /// The operating system has every batch up to this one.
@@ -185,11 +184,11 @@ pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 /// The entries that [`Storage::visit_range`] visits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RowRange<'a> {
-    /// Only this key and greater ones.
+    /// The inclusive lower bound.
     pub from: &'a [u8],
-    /// Only keys less than this one. `None` if there is no upper bound.
+    /// The exclusive upper bound, if any.
     pub to: Option<&'a [u8]>,
-    /// Whether to begin with the greatest key. Impossible for [`Family::Vnodes`], whose entries
+    /// Whether to scan in descending key order. Unsupported for [`Family::Vnodes`], whose entries
     /// RocksDB updates in place.
     pub reverse: bool,
     /// Whether the entries will probably be read again soon, so that the engine should keep them in
@@ -197,8 +196,8 @@ pub struct RowRange<'a> {
     pub is_hot: bool,
 }
 
-/// An ordered map of bytes in column families. Reads are synchronous, and durability comes later.
-/// See the [crate documentation](crate) for the guarantees.
+/// An ordered byte map with column families, synchronous reads and asynchronous durability. See the
+/// [crate documentation](crate) for the guarantees.
 pub trait Storage {
     /// The value of a key. Every committed batch is visible, even if it is not written yet, so
     /// callers read their own writes.
@@ -274,8 +273,8 @@ pub trait Storage {
         Ok(found)
     }
 
-    /// Whether reads that miss the engine's cache take long at present. If not, they come from the
-    /// cache of the operating system, and cost less than [`Storage::prefetch`] would.
+    /// Whether reads that miss the engine's cache are currently slow. If not, they are served from
+    /// the OS page cache, and cost less than [`Storage::prefetch`] would.
     fn is_slow(&self) -> bool;
 
     /// Starts reading this data into memory asynchronously. Returns `None` if all of it is known to
@@ -306,39 +305,40 @@ pub trait Storage {
         None
     }
 
-    /// Tells the engine that the caller has processed this progress. The engine can then drop the
-    /// copies of written batches that it keeps for reads. Progress that is older than an earlier
-    /// call has no effect.
+    /// Notifies the engine that the caller has processed this watermark, so that it can drop the
+    /// in-memory copies of written batches that it keeps for reads. A watermark older than a
+    /// previous one has no effect.
     fn advance(&mut self, durable_up_to: DurableWatermark);
 
-    /// The memory of the large entries that [`Storage::get`] has read and that are still in use, in
-    /// bytes. A slice keeps its whole entry in use.
+    /// The total size in bytes of the large entries returned by [`Storage::get`] that are still
+    /// referenced. A slice keeps its whole entry alive.
     fn read_bytes_in_use(&self) -> usize {
         0
     }
 
-    /// Returns the same bytes. They count for [`Storage::read_bytes_in_use`] until they are
-    /// dropped. Use this for data that was computed from an entry, and outlives it.
+    /// Wraps `data` so that it counts towards [`Storage::read_bytes_in_use`] until it is dropped.
+    /// Use this for data that is derived from an entry and outlives it.
     fn count_as_read(&self, data: Bytes) -> Bytes {
         data
     }
 
-    /// Marks the data as readable only by versions that know this level. Call it before the first
-    /// commit that contains anything of this level. It returns once the mark is on the disk. Does
-    /// nothing if the data has this level or a later one already.
+    /// Marks the data as readable only by versions that support this level. Call it before the
+    /// first commit that uses the level. Returns once the mark is on disk. Does nothing if the data
+    /// is already at this level or a later one.
     ///
     /// # Errors
     ///
-    /// [`StorageError::DiskFailed`] if the mark could not be written. Nothing is different then.
+    /// [`StorageError::DiskFailed`] if the mark could not be written. The level is then unchanged.
     fn mark_feature_level(&mut self, level: FeatureLevel) -> Result<(), StorageError>;
 
     /// Lets the engine free the space of deleted and replaced entries, and check that its files
     /// were not deleted. Returns at once. Call it about once a second.
     fn free_space(&self, _disk: DiskSpace) {}
 
-    /// Whether no file contains an entry any more that the commits up to `seq` have deleted or
-    /// replaced. If not, the engine rewrites all its files in the background, once that commit is
-    /// synced. Returns at once. Repeat the call and [`Storage::free_space`] until this is true.
+    /// Returns whether all entries deleted or replaced by commits up to `seq` are physically gone
+    /// from the engine's files. If not, the engine rewrites all its files in the background once
+    /// that commit is synced. Does not block. Call this and [`Storage::free_space`] repeatedly
+    /// until it returns true.
     ///
     /// `seq` must be a commit since the last open. The engine may delete the entry of
     /// [`Family::Meta`] whose key is empty.
@@ -355,8 +355,8 @@ pub trait Storage {
     ///
     /// # Errors
     ///
-    /// [`StorageError::DiskFailed`] if a write failed, now or earlier. `before_release` does not
-    /// run then, but the engine is closed all the same.
+    /// [`StorageError::DiskFailed`] if a write failed, now or earlier. The engine is still closed,
+    /// but `before_release` does not run.
     fn close_with(self: Box<Self>, before_release: &mut dyn FnMut()) -> Result<(), StorageError>;
 }
 
@@ -365,7 +365,7 @@ pub trait Storage {
 pub struct DiskSpace {
     /// Free bytes. `u64::MAX` if unknown.
     pub free_bytes: u64,
-    /// Whether the node accepts no new values, because too little is free.
+    /// Whether free space is so low that the node rejects new values.
     pub is_nearly_full: bool,
 }
 
@@ -374,19 +374,19 @@ pub struct DiskSpace {
 pub struct Stats {
     /// Number of records. Overwritten and deleted records count until they are compacted.
     pub records_estimate: u64,
-    /// The most files in level 0 of any family.
+    /// The highest number of level 0 files in any family.
     pub level0_files: u64,
     /// Bytes that pending compactions have to rewrite.
     pub compaction_debt_bytes: u64,
     /// Whether the engine slows down or stops writes.
     pub has_write_stall: bool,
-    /// The moving average of the duration of a sync.
+    /// The moving average of the sync latency.
     pub sync_time: std::time::Duration,
-    /// Bytes of memory for data that is on disk only in the log.
+    /// Memory used by write buffers, whose data is on disk only in the write-ahead log, in bytes.
     pub write_buffer_bytes: u64,
-    /// Bytes of memory for the cache of data that was read.
+    /// Memory used by the block cache, in bytes.
     pub block_cache_bytes: u64,
-    /// Whether a read of the disk has taken a second or more, and probes have not been fast since.
+    /// Whether a disk read has taken a second or more, and probe reads have not been fast since.
     pub reads_hang: bool,
 }
 

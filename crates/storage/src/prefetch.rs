@@ -1,8 +1,8 @@
 //! Prefetch: reading rows ahead on other threads, so that they are in memory when the core reads
 //! them.
 //!
-//! *Invariant:* prefetch is only advisory. It returns no data, and reports no errors. The caller
-//! reads the rows afterwards as usual, and gets their present state.
+//! *Invariant:* prefetch is only advisory. It returns no data and reports no errors. The caller
+//! then reads the rows as usual, and sees their current state.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -18,40 +18,40 @@ pub type Row = (Family, Vec<u8>);
 /// [`Family::Snapshots`].
 pub const HEAD_FORMAT: u8 = 0x40;
 
-/// The snapshot of a row, if the row is a head.
+/// Returns the matching snapshot row, if the given row is a head.
 pub fn snapshot_row(family: Family, key: &[u8], value: &[u8]) -> Option<Row> {
     let is_head = family == Family::Records && value.first() == Some(&HEAD_FORMAT);
     is_head.then(|| (Family::Snapshots, key.to_vec()))
 }
 
-/// Gets the key and the value of each row of a range, and returns whether the next row is needed.
-/// It may add other rows to prefetch, such as the record that the row of an index names. It adds
-/// them to one list, which all its calls share.
+/// A callback that receives each key and value in a range, and returns whether the next row is
+/// needed. It may append further rows to prefetch, such as the record that an index row points to.
+/// All its calls share the same list.
 pub type Guide = dyn FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Send;
 
 /// Data that the caller is about to read.
 #[derive(Debug)]
 pub enum PrefetchTarget {
-    /// One row, which need not exist, and its [`snapshot_row`]. The further rows of the other
-    /// variants are read in this way too.
+    /// One row, which need not exist, and its [`snapshot_row`]. The additional rows of the other
+    /// variants are read in the same way.
     Row(Row),
     /// The first rows of a range.
     Range(PrefetchRange),
-    /// One row, and further rows unless its value is enough.
+    /// One row, plus additional rows unless the first one's value is sufficient.
     Either(PrefetchSkipRule, Vec<Row>),
 }
 
-/// A row whose value may make other rows needless.
+/// A row whose value may make it unnecessary to prefetch other rows.
 #[derive(Debug)]
 pub struct PrefetchSkipRule {
     /// The row, which need not exist. Its snapshot is not read.
     pub row: Row,
-    /// Whether a value of the row is enough.
+    /// Returns whether the row's value is sufficient, so that the other rows can be skipped.
     pub suffices: fn(&[u8]) -> bool,
 }
 
 impl PrefetchSkipRule {
-    /// The rule for a row that is enough if it exists.
+    /// Creates a rule that skips the other rows if this row exists.
     pub fn if_present(row: Row) -> Self {
         PrefetchSkipRule {
             row,
@@ -64,13 +64,13 @@ impl PrefetchSkipRule {
 pub struct PrefetchRange {
     /// The family of the rows.
     pub family: Family,
-    /// Only this key and greater ones.
+    /// The inclusive lower bound.
     pub from: Vec<u8>,
-    /// Only keys less than this one. `None` if there is no upper bound.
+    /// The exclusive upper bound, if any.
     pub to: Option<Vec<u8>>,
-    /// Whether to begin with the greatest key.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// Says how many rows are needed.
+    /// Decides when enough rows have been read.
     pub guide: Box<Guide>,
 }
 
@@ -93,21 +93,21 @@ impl fmt::Debug for PrefetchRange {
     }
 }
 
-/// Who waits for the rows.
+/// The priority of a prefetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Priority {
-    /// A client.
+    /// A client request is waiting for the rows.
     Request,
-    /// Background work. It gets only a part of the threads.
+    /// Background work, which may use only some of the prefetch threads.
     Background,
 }
 
-/// Says whether some rows were prefetched. Dropping it cancels the reads that have not begun.
+/// Tracks the completion of a prefetch. Dropping it cancels the reads that have not started.
 #[derive(Debug)]
 pub struct PrefetchTicket(Arc<AtomicBool>);
 
 impl PrefetchTicket {
-    /// A ticket that is not done, and the engine's side of it.
+    /// Creates a pending ticket and the engine's handle to it.
     pub fn new() -> (PrefetchTicket, TicketHandle) {
         let is_done = Arc::new(AtomicBool::new(false));
         let handle = TicketHandle(Arc::downgrade(&is_done));

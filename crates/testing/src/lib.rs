@@ -36,7 +36,7 @@ use tokio::sync::oneshot;
 
 use nodes::{ClusterDriver, Command};
 
-/// A small number, so that a cluster starts quickly and has few partitions to compare.
+/// Few partitions make startup and anti-entropy fast.
 const PARTITIONS: u16 = 16;
 
 /// A cluster that runs in its own thread until it is dropped.
@@ -47,7 +47,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts this many nodes in one region, numbered from 1. All of them run when it returns.
+    /// Starts `nodes` nodes in one region, numbered from 1, and waits until all are running.
     ///
     /// # Panics
     ///
@@ -69,7 +69,7 @@ impl Cluster {
             regions.len() <= 1_000,
             "a test cluster has at most 1,000 nodes"
         );
-        let node = |(id, region): (u64, &&str)| NodeSpec {
+        let node_spec = |(id, region): (u64, &&str)| NodeSpec {
             id: NodeId(id),
             name: format!("node-{id}"),
             region: (*region).to_owned(),
@@ -83,20 +83,18 @@ impl Cluster {
             partitions: PARTITIONS,
             ..LayoutSpec::new(
                 max_feature_level(FEATURE_LEVELS),
-                (1..).zip(regions).map(node).collect(),
+                (1..).zip(regions).map(node_spec).collect(),
             )
         };
         let layout = Layout::first(ClusterId(1), spec).unwrap_or_else(|error| panic!("{error}"));
         let running = layout.nodes().iter().map(|node| node.id).collect();
         let (commands, queue) = channel();
-        let for_nodes = layout.clone();
+        let driver_layout = layout.clone();
         let (done_sender, started) = sync_channel(1);
-        // The nodes are created in their own thread, because their disks cannot be moved to another
-        // one.
-        let body = move || ClusterDriver::new(&for_nodes).run(&queue, &done_sender);
-        let thread = std::thread::Builder::new().name("quorate-testing".to_owned());
-        let thread = thread
-            .spawn(body)
+        // The nodes are created on the cluster's thread, because their disks are not `Send`.
+        let thread = std::thread::Builder::new()
+            .name("quorate-testing".to_owned())
+            .spawn(move || ClusterDriver::new(&driver_layout).run(&queue, &done_sender))
             .expect("the system can start another thread");
         let handle = Arc::new(ClusterHandle {
             commands,
@@ -198,7 +196,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.handle.running().clear();
-        // The thread may have panicked, and has reported that itself.
+        // Sending fails if the thread has panicked, which it has already reported.
         let _ = self.handle.commands.send(Command::End);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -206,7 +204,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The cluster as its clients see it.
+/// The state shared by a [`Cluster`] and its clients.
 struct ClusterHandle {
     commands: Sender<Command>,
     layout: Layout,
@@ -228,7 +226,8 @@ impl ClusterHandle {
     }
 
     fn node_id(&self, node: u16) -> NodeId {
-        let (id, count) = (NodeId(node.into()), self.layout.nodes().len());
+        let id = NodeId(node.into());
+        let count = self.layout.nodes().len();
         let is_known = self.layout.node(id).is_some();
         assert!(is_known, "invalid node {node}: expected 1 to {count}");
         id
@@ -269,8 +268,8 @@ impl InProcessTransport for ReachableNodes {
         if !self.is_running(node) {
             return Err("the node is stopped".to_owned());
         }
-        let ask = Command::Request(node, header, Box::new(request), response);
-        let sent = self.handle.commands.send(ask);
+        let command = Command::Request(node, header, Box::new(request), response);
+        let sent = self.handle.commands.send(command);
         sent.map_err(|_| "the cluster was dropped".to_owned())
     }
 }

@@ -1,5 +1,5 @@
-//! The thread that runs all nodes of a cluster. Like `quorate-server`, it drives the core, but with
-//! a queue instead of a network.
+//! The thread that runs all nodes of a cluster. Like `quorate-server`, it drives each node's state
+//! machine, but over an in-memory queue instead of a network.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -17,7 +17,7 @@ use quorate_storage::memory::MemoryDisk;
 use rand::RngCore;
 use tokio::sync::oneshot;
 
-/// How often each node gets its host stats, which contain the time of the wall clock.
+/// How often each node receives host stats, which include the wall-clock time.
 const HOST_STATS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A command to the cluster's thread.
@@ -40,8 +40,8 @@ struct NodeSlot {
 }
 
 impl NodeSlot {
-    /// Passes the changed keys among the outputs to the backlogs, and adds the responses of the
-    /// backlogs.
+    /// Feeds the key changes in `outputs` to the notification backlogs, and appends the resulting
+    /// responses.
     fn exchange_notifications(&mut self, now: Duration, outputs: &mut Vec<Output>) {
         let Some(node) = &mut self.node else {
             return;
@@ -60,7 +60,7 @@ impl NodeSlot {
                 .into_iter()
                 .map(|(caller, response)| Output::Response(caller, response)),
         );
-        if let Some(buckets) = self.backlogs.take_listened() {
+        if let Some(buckets) = self.backlogs.take_watched_buckets() {
             node.listen_to(buckets);
         }
     }
@@ -83,22 +83,21 @@ pub(crate) struct ClusterDriver {
 
 impl ClusterDriver {
     pub(crate) fn new(layout: &Layout) -> Self {
-        let slot = |id: NodeId| {
-            let disk = MemoryDisk::new();
-            let backlogs = BacklogTable::new(0, 0);
-            (
-                id,
-                NodeSlot {
-                    disk,
+        let slots = layout
+            .nodes()
+            .iter()
+            .map(|node| {
+                let slot = NodeSlot {
+                    disk: MemoryDisk::new(),
                     node: None,
-                    backlogs,
-                },
-            )
-        };
-        let ids = layout.nodes().iter().map(|node| node.id);
+                    backlogs: BacklogTable::new(0, 0),
+                };
+                (node.id, slot)
+            })
+            .collect();
         let mut nodes = ClusterDriver {
             layout: layout.clone(),
-            slots: ids.map(slot).collect(),
+            slots,
             queue: VecDeque::new(),
             pending: BTreeMap::new(),
             next_caller: 0,
@@ -113,13 +112,15 @@ impl ClusterDriver {
         nodes
     }
 
-    /// Runs the nodes until it gets the command to end.
+    /// Runs the nodes until [`Command::End`] arrives.
     pub(crate) fn run(mut self, commands: &Receiver<Command>, started: &SyncSender<()>) {
         self.handle_inputs();
         // The caller of `Cluster::start` waits for this.
         let _ = started.send(());
         loop {
-            let wait = self.next().saturating_duration_since(Instant::now());
+            let wait = self
+                .next_deadline()
+                .saturating_duration_since(Instant::now());
             let first = match commands.recv_timeout(wait) {
                 Ok(command) => Some(command),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -131,7 +132,7 @@ impl ClusterDriver {
                     return;
                 }
             }
-            self.wake();
+            self.fire_timers();
             self.handle_inputs();
             for done in done {
                 // The caller may have stopped waiting.
@@ -149,18 +150,19 @@ impl ClusterDriver {
     }
 
     /// When the next timer is due.
-    fn next(&self) -> Instant {
+    fn next_deadline(&self) -> Instant {
         let awake = self
             .slots
             .iter()
             .filter(|(id, _)| !self.paused.contains_key(id));
         let nodes = awake.filter_map(|(_, slot)| slot.node.as_ref());
-        let wakes = nodes.filter_map(Node::wake_at);
-        let wakes = wakes.map(|Time(at)| self.origin + Duration::from_micros(at));
+        let wakes = nodes
+            .filter_map(Node::wake_at)
+            .map(|Time(at)| self.origin + Duration::from_micros(at));
         wakes.fold(self.host_stats_at, Instant::min)
     }
 
-    /// Carries out a command. Returns false if the cluster has to end.
+    /// Executes a command. Returns false if the cluster must shut down.
     fn run_command(&mut self, command: Command, done: &mut Vec<SyncSender<()>>) -> bool {
         match command {
             Command::Request(node, header, request, response) => {
@@ -258,8 +260,8 @@ impl ClusterDriver {
 
     /// Whether two nodes can reach each other.
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
-        let is_there = |id| self.slots[&id].node.is_some() && !self.isolated.contains(&id);
-        a == b || (is_there(a) && is_there(b))
+        let is_reachable = |id| self.slots[&id].node.is_some() && !self.isolated.contains(&id);
+        a == b || (is_reachable(a) && is_reachable(b))
     }
 
     fn connect(&mut self, id: NodeId) {
@@ -290,8 +292,8 @@ impl ClusterDriver {
             .push_back((id, Input::HostStats(Box::new(host_stats))));
     }
 
-    /// Runs the timers that are due.
-    fn wake(&mut self) {
+    /// Queues an input for each timer that is due.
+    fn fire_timers(&mut self) {
         let now = self.now();
         if self.host_stats_at <= Instant::now() {
             self.host_stats_at = Instant::now() + HOST_STATS_INTERVAL;

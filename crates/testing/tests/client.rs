@@ -91,7 +91,8 @@ async fn invalid_arguments_are_not_sent() -> Result {
 
     let people = client.ensure_bucket("people").kind(Kind::Map).await?;
     let nameless = people.map("ada").counter("");
-    let (changed, read) = (nameless.add(1).await, nameless.get().await);
+    let changed = nameless.add(1).await;
+    let read = nameless.get().await;
     assert!(
         matches!(changed, Err(Error::InvalidRequest { .. })),
         "{changed:?}"
@@ -289,8 +290,7 @@ async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() ->
     assert!(error.contains("use `get_crdt`"), "{error}");
 
     let texts = client.bucket("b");
-    let error = texts.counter("home").add(1).await;
-    let error = error.unwrap_err().to_string();
+    let error = texts.counter("home").add(1).await.unwrap_err().to_string();
     assert!(error.contains("bucket not found"), "{error}");
     texts.put("home", "5").await?;
     let error = texts.get_crdt("home").await.unwrap_err().to_string();
@@ -301,8 +301,11 @@ async fn a_method_for_another_kind_of_bucket_is_rejected_with_the_right_one() ->
 #[tokio::test]
 async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
     let cluster = Cluster::start(3);
-    let carts = cluster.client().ensure_bucket("carts").kind(Kind::Set);
-    let carts = carts.await?;
+    let carts = cluster
+        .client()
+        .ensure_bucket("carts")
+        .kind(Kind::Set)
+        .await?;
     let cart = carts.set("ada");
     let is_rejected = |error: &Error| error.rejection() == Some(RejectionKind::ConditionFailed);
     cart.add("milk").if_absent().await?;
@@ -324,8 +327,11 @@ async fn a_set_changes_only_if_nobody_has_changed_it_since() -> Result {
 #[tokio::test]
 async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     let cluster = Cluster::start(5);
-    let orders = cluster.client().ensure_bucket("orders").group_by("/");
-    let orders = orders.await?;
+    let orders = cluster
+        .client()
+        .ensure_bucket("orders")
+        .group_by("/")
+        .await?;
     for number in 0..30 {
         let key = format!("ada/{number:04}");
         orders.put_json(&key, &json!({ "number": number })).await?;
@@ -361,8 +367,12 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     assert!(error.to_string().contains("same prefix"), "{error}");
 
     // A batch can write to other buckets with the same groups.
-    let stock = cluster.client().ensure_bucket("stock").kind(Kind::Counter);
-    let stock = stock.group_by("/").await?;
+    let stock = cluster
+        .client()
+        .ensure_bucket("stock")
+        .kind(Kind::Counter)
+        .group_by("/")
+        .await?;
     let take = || stock.counter("ada/tea").add(-1).min(-1);
     let sale = |key: &str| orders.batch().write(put(key)).write(take());
     sale("ada/0032").await?;
@@ -375,9 +385,9 @@ async fn a_group_is_read_changed_and_deleted_as_a_whole() -> Result {
     let read = last.clone().await?;
     orders.put("ada/0029", "{\"new\":true}").await?;
     orders.batch().delete_entries(&read).await?;
-    let left = last.await?;
-    let left: Vec<&str> = left.iter().map(|entry| &*entry.key).collect();
-    assert_eq!(left, ["ada/0029", "ada/0028", "ada/0027"]);
+    let entries = last.await?;
+    let keys: Vec<&str> = entries.iter().map(|entry| &*entry.key).collect();
+    assert_eq!(keys, ["ada/0029", "ada/0028", "ada/0027"]);
     Ok(())
 }
 
@@ -476,7 +486,8 @@ async fn an_option_without_an_effect_is_rejected() -> Result {
     let b = client.ensure_bucket("b").group_by("/").await?;
     let counters = client.ensure_bucket("counters").kind(Kind::Counter).await?;
     let sets = client.ensure_bucket("sets").kind(Kind::Set).await?;
-    let (counter, set) = (counters.counter("k"), sets.set("k"));
+    let counter = counters.counter("k");
+    let set = sets.set("k");
     let seen = b.put("k", "before").await?;
     let before = b.get("k").await?;
     let put = || b.put("k", "v");

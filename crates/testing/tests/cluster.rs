@@ -75,7 +75,8 @@ async fn counted(client: &Client) -> Result<i64, Error> {
 
 #[tokio::test]
 async fn counters_work_and_clusters_are_independent() -> Result<(), Error> {
-    let (one, other) = (Cluster::start(3), Cluster::start(1));
+    let one = Cluster::start(3);
+    let other = Cluster::start(1);
     for cluster in [&one, &other] {
         let hits = cluster.client().ensure_bucket("hits");
         hits.kind(Kind::Counter).await?;
@@ -162,8 +163,11 @@ async fn a_silent_node_delays_no_read() -> Result<(), Error> {
     // A third of these reads go to the silent node first. The timeout is too long to end them.
     for _ in 0..4 {
         for key in 0..32 {
-            let read = client.bucket("b").get(key.to_string());
-            let read = read.timeout(Duration::from_secs(300)).await?;
+            let read = client
+                .bucket("b")
+                .get(key.to_string())
+                .timeout(Duration::from_secs(300))
+                .await?;
             assert_eq!(texts(read), ["v"]);
         }
     }

@@ -8,9 +8,11 @@ use quorate_testing::Cluster;
 #[tokio::test]
 async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let names = cluster.client().ensure_bucket("names");
-    let names = names.consistency(Consistency::Linearizable);
-    let names = names.await?;
+    let names = cluster
+        .client()
+        .ensure_bucket("names")
+        .consistency(Consistency::Linearizable)
+        .await?;
     let shown = names.properties().await?;
     assert_eq!(shown.consistency(), Consistency::Linearizable);
     let reconfigure = cluster.client().ensure_bucket("names");
@@ -25,8 +27,11 @@ async fn a_key_has_one_truth_and_rising_tokens() -> Result<(), Error> {
         .if_absent()
         .return_fencing_token()
         .await?;
-    let second = names.put("ada", "2").context(first.value.clone());
-    let second = second.return_fencing_token().await?;
+    let second = names
+        .put("ada", "2")
+        .context(first.value.clone())
+        .return_fencing_token()
+        .await?;
     let stale = names.put("ada", "3").context(first.value.clone()).await;
     assert_eq!(
         stale.unwrap_err().rejection(),

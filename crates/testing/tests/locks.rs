@@ -28,7 +28,8 @@ async fn holders_exclude_each_other_and_their_tokens_rise() -> Result<(), Error>
     let mut clients = JoinSet::new();
     for node in 1..=3 {
         let locks = cluster.client_at(node).bucket("locks");
-        let (is_taken, last_token) = (is_taken.clone(), last_token.clone());
+        let is_taken = is_taken.clone();
+        let last_token = last_token.clone();
         clients.spawn(async move {
             for _ in 0..5 {
                 let lock = locks.lock("k").timeout(WAIT_MAX).await?;

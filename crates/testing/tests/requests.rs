@@ -91,8 +91,11 @@ async fn put_accepts_borrowed_values_and_contexts() -> TestResult {
 #[tokio::test]
 async fn a_failed_update_closure_stores_nothing() -> TestResult {
     let cluster = Cluster::start(1);
-    let bids = cluster.client().ensure_bucket("bids");
-    let bids = bids.consistency(Consistency::Linearizable).await?;
+    let bids = cluster
+        .client()
+        .ensure_bucket("bids")
+        .consistency(Consistency::Linearizable)
+        .await?;
     let bid = |amount| {
         bids.update_json("k", move |siblings: Vec<u32>| match siblings.first() {
             Some(&highest) if highest >= amount => Err("outbid"),
@@ -182,7 +185,8 @@ async fn cancelling_next_loses_no_item() -> TestResult {
     let bucket = cluster.client().bucket("b");
     bucket.put("k", "v").await?;
     cluster.pause(1);
-    let (mut keys, mut watch) = (bucket.keys(), bucket.watch("k"));
+    let mut keys = bucket.keys();
+    let mut watch = bucket.watch("k");
     assert!(keys.next().now_or_never().is_none());
     assert!(watch.next().now_or_never().is_none());
     cluster.resume(1);
@@ -199,8 +203,11 @@ async fn cancelling_next_loses_no_item() -> TestResult {
 #[tokio::test]
 async fn try_lock_returns_none_while_the_lock_is_held() -> TestResult {
     let cluster = Cluster::start(1);
-    let locks = cluster.client().ensure_bucket("locks");
-    let locks = locks.consistency(Consistency::Linearizable).await?;
+    let locks = cluster
+        .client()
+        .ensure_bucket("locks")
+        .consistency(Consistency::Linearizable)
+        .await?;
     let lock = locks.lock("k").await?;
     assert!(locks.try_lock("k").await?.is_none());
     lock.release().await?;
@@ -227,8 +234,11 @@ async fn a_crdt_update_rejects_an_unused_context() -> TestResult {
 #[tokio::test]
 async fn a_linearizable_bucket_rejects_sloppy_requests() -> TestResult {
     let cluster = Cluster::start(1);
-    let bucket = cluster.client().ensure_bucket("b");
-    let bucket = bucket.consistency(Consistency::Linearizable).await?;
+    let bucket = cluster
+        .client()
+        .ensure_bucket("b")
+        .consistency(Consistency::Linearizable)
+        .await?;
     for error in [
         bucket.put("k", "v").sloppy(true).await.unwrap_err(),
         bucket.get("k").sloppy(true).await.unwrap_err(),

@@ -51,8 +51,11 @@ async fn a_watch_reports_puts_deletes_expiry_and_the_drop_of_its_bucket() -> Res
 #[tokio::test]
 async fn a_watch_of_a_counter_goes_on_whichever_node_stops() -> Result<(), Error> {
     let cluster = Cluster::start(3);
-    let views = cluster.client().ensure_bucket("views").kind(Kind::Counter);
-    let views = views.await?;
+    let views = cluster
+        .client()
+        .ensure_bucket("views")
+        .kind(Kind::Counter)
+        .await?;
     let mut watch = views.watch("home");
     assert_eq!(
         [next(&mut watch).await?, next(&mut watch).await?],

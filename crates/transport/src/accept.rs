@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::connection::{Connection, HandshakeOutput, canonical, code};
-use crate::dial::explain_to_acceptor;
+use crate::dial::describe_accept_error;
 use crate::endpoint::Shared;
 use crate::frame;
 use crate::handshakes::{Admission, HandshakeLimiter, KnownPeers};
@@ -19,9 +19,9 @@ use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::revocation::RevocationChecker;
 use crate::tuning::TransportSettings;
 
-/// Maximum number of established connections that wait for [`Acceptor::accept`]. When this many
-/// wait, further ones keep their place among the handshakes. When those places are taken too, new
-/// peers are rejected.
+/// Maximum number of established connections queued for [`Acceptor::accept`]. Beyond this,
+/// connections keep holding their handshake slots. Once those are all taken too, new peers are
+/// rejected.
 const READY_MAX: usize = 64;
 
 /// Yields the connections that peers open. After it is dropped, the endpoint rejects new
@@ -41,7 +41,7 @@ impl Acceptor {
     /// Cancelling the future loses no connection.
     pub async fn accept(&mut self) -> Option<Connection> {
         let connection = self.ready.recv().await?;
-        self.shared.roots.enforce(connection.sender());
+        self.shared.roots.close_when_untrusted(connection.sender());
         Some(connection)
     }
 }
@@ -73,11 +73,11 @@ pub(crate) async fn run(
             incoming.refuse();
             continue;
         }
-        // Under load, a peer must first prove that it receives packets at its address. That takes
-        // the peer another round trip. In return, packets with forged addresses never make this
-        // endpoint compute a signature.
-        let is_proven = incoming.remote_address_validated() || !incoming.may_retry();
-        if in_progress.is_crowded() && !is_proven {
+        // Under load, require address validation (QUIC Retry). It costs the peer another round
+        // trip, but packets with spoofed addresses can never make this endpoint compute a
+        // signature.
+        let is_validated = incoming.remote_address_validated() || !incoming.may_retry();
+        if in_progress.is_over_half_full() && !is_validated {
             let _ = incoming.retry();
             continue;
         }
@@ -85,8 +85,8 @@ pub(crate) async fn run(
         let slot = match in_progress.admit(address, nodes.contains(address), Instant::now()) {
             Admission::Admitted(slot) => slot,
             Admission::Replaced(other, slot) => {
-                let why = "stalled handshake evicted by a new connection";
-                log_rejection(&log_throttle, other, why);
+                let reason = "stalled handshake evicted by a new connection";
+                log_rejection(&log_throttle, other, reason);
                 slot
             }
             Admission::Full => {
@@ -96,14 +96,16 @@ pub(crate) async fn run(
         };
         let revocation = revocation.clone();
         let id = slot.id();
-        let (ready, log_throttle, tuning) = (ready.clone(), log_throttle.clone(), tuning.clone());
+        let ready = ready.clone();
+        let log_throttle = log_throttle.clone();
+        let tuning = tuning.clone();
         let task = handshakes.spawn(async move {
             match handshake(incoming, &revocation, &tuning).await {
                 Ok(established) => {
-                    slot.keep();
+                    slot.mark_authenticated();
                     let connection = Connection::start(established, log_throttle, &tuning);
                     tracing::debug!(%address, peer = %connection.peer(), "peer connected");
-                    revocation.guard(connection.sender());
+                    revocation.close_when_revoked(connection.sender());
                     // If the acceptor was dropped meanwhile, this drops the connection too, which
                     // closes it.
                     let _ = ready.send(connection).await;
@@ -123,8 +125,8 @@ pub(crate) async fn run(
 
 /// Why a handshake failed.
 enum HandshakeError {
-    /// The peer gave up its dial, which is not an error. For example, a node dials again when it
-    /// learns that the other node has just started.
+    /// The peer cancelled its connection attempt, which is not an error. For example, a node
+    /// redials when it learns that the other node has just started.
     Abandoned,
     /// One side rejected the other, or the network failed.
     Rejected(String),
@@ -133,7 +135,7 @@ enum HandshakeError {
 impl From<&ConnectionError> for HandshakeError {
     fn from(error: &ConnectionError) -> Self {
         match error {
-            // QUIC hides the reason of an application until the peer is authenticated.
+            // QUIC conceals the application's close reason until the peer is authenticated.
             ConnectionError::ConnectionClosed(close)
                 if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
             {
@@ -142,7 +144,7 @@ impl From<&ConnectionError> for HandshakeError {
             ConnectionError::ApplicationClosed(close) if close.error_code == code::DONE.into() => {
                 HandshakeError::Abandoned
             }
-            other => HandshakeError::Rejected(explain_to_acceptor(other)),
+            other => HandshakeError::Rejected(describe_accept_error(other)),
         }
     }
 }
@@ -180,14 +182,15 @@ async fn handshake(
         .await
         .map_err(|_| HandshakeError::Rejected("handshake timed out".to_owned()))?
         .map_err(|error| HandshakeError::from(&error))?;
-    let greeted = tokio::time::timeout_at(deadline, greet(&quic, revocation, tuning))
-        .await
-        .unwrap_or_else(|_| {
-            Err(HandshakeError::Rejected(
-                "timed out waiting for preamble".into(),
-            ))
-        });
-    match greeted {
+    let exchanged =
+        tokio::time::timeout_at(deadline, exchange_preambles(&quic, revocation, tuning))
+            .await
+            .unwrap_or_else(|_| {
+                Err(HandshakeError::Rejected(
+                    "timed out waiting for preamble".into(),
+                ))
+            });
+    match exchanged {
         Ok((send, recv, peer, peer_max_frame)) => Ok(HandshakeOutput {
             quic,
             send,
@@ -204,7 +207,8 @@ async fn handshake(
     }
 }
 
-async fn greet(
+/// Checks the peer's certificate against the revocation list, and exchanges preambles.
+async fn exchange_preambles(
     quic: &quinn::Connection,
     revocation: &RevocationChecker,
     tuning: &TransportSettings,
@@ -219,7 +223,7 @@ async fn greet(
         .as_ref()
         .and_then(|chain| chain.first())
         .ok_or_else(|| rejected(&"no peer certificate presented"))?;
-    // The handshake has already verified this certificate. Here it is only read again.
+    // The TLS handshake has already verified this certificate, so it only needs parsing.
     let peer = PeerName::from_certificate(leaf).map_err(|error| rejected(&error))?;
     if let Err(reason) = revocation.check(quic, &peer) {
         let address = canonical(quic.remote_address());

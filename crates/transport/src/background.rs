@@ -4,10 +4,9 @@
 //! Each [`Priority`] has its own queue. Frames leave it in batches. Each batch has its own stream
 //! with a low priority, and only a few batches are in flight at once.
 //!
-//! Frames with the lowest priority are collected while a batch is in flight. They are sent when
-//! that batch is acknowledged, or when the next one is full (as in Nagle's algorithm, RFC 896).
-//! This delays them by at most one round trip. In exchange they share packets, and compress better
-//! together.
+//! Lowest-priority frames accumulate while a batch is in flight, and are sent when that batch is
+//! acknowledged or the next one is full (as in Nagle's algorithm, RFC 896). This delays them by at
+//! most one round trip, but lets them share packets and compress better.
 //!
 //! *Invariant:* the queue counts a frame until the peer has acknowledged it. This also bounds the
 //! unacknowledged data of such frames in QUIC, and leaves room for urgent frames in the
@@ -34,15 +33,15 @@ const BATCHES_MAX: usize = 6;
 /// [`Sender::send_background`](crate::Sender::send_background).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// After all frames from [`Sender::send`](crate::Sender::send).
+    /// Sent after all frames from [`Sender::send`](crate::Sender::send).
     Low,
-    /// After the frames with low priority too.
+    /// Sent after [`Priority::Low`] frames as well.
     Lowest,
 }
 
 impl Priority {
     /// The priority of the QUIC streams. Large frames have priority 0.
-    fn of_stream(self) -> i32 {
+    fn quic_stream_priority(self) -> i32 {
         match self {
             Priority::Low => -1,
             Priority::Lowest => -2,
@@ -78,9 +77,9 @@ pub(crate) struct BackgroundQueue {
 
 /// The content of one stream.
 struct StreamPayload {
-    /// A batch, or a frame that is too large for one, after its header.
+    /// The header and the body of a batch, or of a single frame that is too large for a batch.
     chunks: [Bytes; 2],
-    /// How many bytes it counts in the queue.
+    /// The number of bytes that the payload counts against the queue's limit.
     cost: usize,
 }
 
@@ -140,7 +139,7 @@ impl BackgroundQueue {
         self.ready.notify_one();
     }
 
-    /// Waits for the next content to send. `None` when the queue has ended and is empty.
+    /// Waits for the next payload to send. Returns `None` once the queue has ended and is empty.
     async fn next(&self, priority: Priority) -> Option<StreamPayload> {
         loop {
             {
@@ -159,7 +158,7 @@ impl BackgroundQueue {
         }
     }
 
-    fn acknowledged(&self, bytes: usize) {
+    fn on_acknowledged(&self, bytes: usize) {
         let mut queue = self.queue();
         queue.bytes -= bytes;
         queue.sent -= bytes;
@@ -198,8 +197,11 @@ pub(crate) async fn write(link: &Arc<SharedConnection>, priority: Priority) {
     let slots = Arc::new(Semaphore::new(BATCHES_MAX));
     let mut in_flight = JoinSet::new();
     loop {
-        let slot = slots.clone().acquire_owned().await;
-        let slot = slot.expect("the places are never closed");
+        let slot = slots
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("the places are never closed");
         let Some(outgoing) = link.outbox.background(priority).next(priority).await else {
             break;
         };
@@ -207,14 +209,20 @@ pub(crate) async fn write(link: &Arc<SharedConnection>, priority: Priority) {
             return;
         };
         while in_flight.try_join_next().is_some() {}
-        let _ = stream.set_priority(priority.of_stream());
-        in_flight.spawn(write_one(link.clone(), priority, stream, outgoing, slot));
+        let _ = stream.set_priority(priority.quic_stream_priority());
+        in_flight.spawn(write_payload(
+            link.clone(),
+            priority,
+            stream,
+            outgoing,
+            slot,
+        ));
     }
     while in_flight.join_next().await.is_some() {}
 }
 
-/// Writes one stream. Its place becomes free when the peer has acknowledged the last byte.
-async fn write_one(
+/// Writes one stream, and releases its slot once the peer has acknowledged the last byte.
+async fn write_payload(
     link: Arc<SharedConnection>,
     priority: Priority,
     mut stream: SendStream,
@@ -225,7 +233,9 @@ async fn write_one(
     if written.is_ok() && stream.finish().is_ok() {
         let _ = stream.stopped().await;
     }
-    link.outbox.background(priority).acknowledged(outgoing.cost);
+    link.outbox
+        .background(priority)
+        .on_acknowledged(outgoing.cost);
     drop(slot);
 }
 
@@ -239,39 +249,39 @@ mod tests {
 
     #[test]
     fn a_rejected_frame_changes_nothing() {
-        let later = BackgroundQueue::new(100);
+        let queue = BackgroundQueue::new(100);
         let body = Bytes::from(vec![7; 46]);
-        assert_eq!(later.push(body.clone()), Ok(()));
-        assert_eq!(later.push(body.clone()), Ok(()));
+        assert_eq!(queue.push(body.clone()), Ok(()));
+        assert_eq!(queue.push(body.clone()), Ok(()));
         let backlogged = SendError::Backlogged {
             queued: 100,
             max: 100,
         };
-        assert_eq!(later.push(body.clone()), Err(backlogged.clone()));
+        assert_eq!(queue.push(body.clone()), Err(backlogged.clone()));
         // Frames count until they are acknowledged.
-        let next = pin!(later.next(Priority::Lowest)).poll(&mut Context::from_waker(Waker::noop()));
+        let next = pin!(queue.next(Priority::Lowest)).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Some(outgoing)) = next else {
             panic!("both are ready");
         };
         assert_eq!(outgoing.cost, 100);
-        assert_eq!(later.push(body.clone()), Err(backlogged));
-        later.acknowledged(outgoing.cost);
-        assert_eq!(later.push(Bytes::from(vec![7; 1_000])), Ok(()), "alone");
-        assert!(later.push(body).is_err());
+        assert_eq!(queue.push(body.clone()), Err(backlogged));
+        queue.on_acknowledged(outgoing.cost);
+        assert_eq!(queue.push(Bytes::from(vec![7; 1_000])), Ok(()), "alone");
+        assert!(queue.push(body).is_err());
     }
 
     #[test]
     fn lowest_priority_frames_are_collected_while_a_batch_is_in_flight() {
         for (priority, delays_batch) in [(Priority::Low, false), (Priority::Lowest, true)] {
-            let later = BackgroundQueue::new(10 * BATCH_MAX);
+            let queue = BackgroundQueue::new(10 * BATCH_MAX);
             let next = || {
-                let mut next = pin!(later.next(priority));
+                let mut next = pin!(queue.next(priority));
                 match next.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                     Poll::Ready(outgoing) => outgoing.map(|outgoing| outgoing.cost),
                     Poll::Pending => None,
                 }
             };
-            let push = |bytes: usize| later.push(Bytes::from(vec![7; bytes])).unwrap();
+            let push = |bytes: usize| queue.push(Bytes::from(vec![7; bytes])).unwrap();
             push(96);
             assert_eq!(next(), Some(100), "nothing is under way");
             push(96);
@@ -279,9 +289,9 @@ mod tests {
             push(BATCH_MAX - HEADER);
             assert!(next().is_some(), "the next batch is full");
             push(96);
-            later.end(Phase::Finishing);
+            queue.end(Phase::Finishing);
             while next().is_some() {}
-            assert!(later.queue().frames.is_empty());
+            assert!(queue.queue().frames.is_empty());
         }
     }
 

@@ -18,7 +18,7 @@ use crate::frame::{Decoder, FramingError, HEADER};
 /// which the thread does nothing else.
 pub(crate) const BATCH_MAX: usize = 256 * 1024;
 
-/// Length of the batch header in bytes, with the zero.
+/// Length of the batch header in bytes, including the leading zero.
 pub(crate) const BATCH_HEADER: usize = 3 * HEADER;
 
 /// Packs these frames, which include their lengths, into a batch.
@@ -46,7 +46,8 @@ pub(crate) fn check_lengths(length: u32, unpacked: u32) -> Result<usize, Framing
     }
 }
 
-/// Unpacks the frames of a batch. None may be larger than `max`. The lengths were checked before.
+/// Unpacks a batch into frames of at most `max` bytes. The caller has already checked the announced
+/// lengths.
 pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Bytes>, FramingError> {
     let frames = match unpacked as usize {
         0 => bytes,
@@ -58,7 +59,7 @@ pub(crate) fn unpack(bytes: BytesMut, unpacked: u32, max: u32) -> Result<Vec<Byt
             }
         }
     };
-    let mut decoder = Decoder::of(frames, max);
+    let mut decoder = Decoder::with_buffer(frames, max);
     let mut bodies = Vec::new();
     while let Some(body) = decoder.next()? {
         bodies.push(body);
@@ -78,8 +79,8 @@ mod tests {
     use super::*;
     use crate::frame;
 
-    fn number(header: &[u8], at: usize) -> u32 {
-        let bytes = &header[at * HEADER..][..HEADER];
+    fn number(header: &[u8], index: usize) -> u32 {
+        let bytes = &header[index * HEADER..][..HEADER];
         u32::from_be_bytes(bytes.try_into().unwrap())
     }
 

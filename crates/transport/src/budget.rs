@@ -12,14 +12,14 @@ pub enum BufferKind {
     Receive,
     /// All frames, from [`Sender::send`](crate::Sender::send) until the peer acknowledges them.
     Send,
-    /// Send memory for frames that do not exist yet:
-    /// [`Sender::reserve`](crate::Sender::reserve).
+    /// Send memory set aside for future frames by [`Sender::reserve`](crate::Sender::reserve).
     Reserved,
 }
 
-/// The memory that a connection may use. Its methods must not call the connection.
+/// A connection's memory budget. Implementations must not call back into the connection.
 pub trait Budget: Send + Sync {
-    /// Reserves memory for a frame. Returns the amount to release later, or `None` without room.
+    /// Reserves memory for a frame. Returns the amount to release later, or `None` if the budget is
+    /// exhausted.
     fn reserve(&self, buffer: BufferKind, bytes: usize) -> Option<usize>;
 
     /// Releases reserved memory.
@@ -28,14 +28,16 @@ pub trait Budget: Send + Sync {
     /// Moves an amount from [`BufferKind::Reserved`] to [`BufferKind::Send`].
     fn commit(&self, amount: usize);
 
-    /// The response to a received frame that had no room, given its first bytes. With `None`, the
-    /// connection is closed.
+    /// Builds the response to a received frame that exceeded the budget, given the frame's first
+    /// bytes. Returning `None` closes the connection.
     fn rejection(&self, head: &[u8]) -> Option<Bytes>;
 
-    /// An interval, and how many bytes of an unfinished frame must arrive in each.
+    /// The minimum transfer rate for a partial frame, as an interval and the bytes required per
+    /// interval.
     fn min_rate(&self) -> (Duration, usize);
 
-    /// Reports that a frame was slower. Returns the reason for closing the connection.
+    /// Reports that a frame arrived below the minimum rate. Returns the reason for closing the
+    /// connection.
     fn report_too_slow(&self) -> &'static str;
 }
 
@@ -47,7 +49,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// `None` if the budget has no room.
+    /// Reserves `bytes`, or returns `None` if the budget is exhausted.
     pub(crate) fn new(budget: &Arc<dyn Budget>, buffer: BufferKind, bytes: usize) -> Option<Self> {
         let amount = budget.reserve(buffer, bytes)?;
         Some(Reservation {
@@ -62,11 +64,12 @@ impl Reservation {
         let excess = self.amount.checked_sub(bytes)?;
         self.budget.release(self.buffer, excess);
         self.budget.commit(bytes);
-        (self.buffer, self.amount) = (BufferKind::Send, bytes);
+        self.buffer = BufferKind::Send;
+        self.amount = bytes;
         Some(self)
     }
 
-    /// Takes over another reservation for the same buffer.
+    /// Absorbs another reservation for the same buffer.
     pub(crate) fn merge(&mut self, mut other: Reservation) {
         self.amount += std::mem::take(&mut other.amount);
     }
@@ -97,7 +100,7 @@ impl AsRef<[u8]> for ReservedBytes {
     }
 }
 
-/// The same bytes, which keep the reservation until their last slice is dropped. QUIC holds slices
+/// Wraps `data` so that it holds the reservation until its last slice is dropped. QUIC keeps slices
 /// until they are acknowledged, so the reservation also covers its send window.
 pub(crate) fn attach(reservation: Option<Reservation>, data: Bytes) -> Bytes {
     match reservation {

@@ -3,13 +3,13 @@
 //!
 //! The CA is a directory with three files:
 //!
-//! - `ca.pem` has all trusted CA certificates: one, or two during a rotation.
-//! - `ca.key` is the key of the one that signs. A party that can read it can impersonate any node,
-//!   so it is written with mode 0600 and never overwritten. An *external* CA has no such file.
-//! - `ca.conf` has the cluster id and the certificate lifetime.
+//! - `ca.pem` holds all trusted CA certificates: one, or two during a rotation.
+//! - `ca.key` is the signing CA's private key. Anyone who can read it can impersonate any node, so
+//!   it is written with mode 0600 and never overwritten. An *external* CA has no such file.
+//! - `ca.conf` holds the cluster id and the certificate lifetime.
 //!
-//! The private keys of nodes and clients stay where they were created. The owner creates a
-//! [`PendingKey`], the CA signs the request in it, and only the certificate is sent back.
+//! The private keys of nodes and clients never leave the machine that generated them. The owner
+//! creates a [`PendingKey`], the CA signs its request, and only the certificate is sent back.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -117,19 +117,30 @@ impl CaSettings {
     }
 
     fn read(path: &Path) -> Result<Self, CaError> {
-        let (mut cluster, mut lifetime, mut is_external) = (None, None, None);
+        let mut cluster = None;
+        let mut lifetime = None;
+        let mut is_external = None;
         let text = read(path)?;
-        let lines = text.lines().map(str::trim);
-        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        for line in text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        {
             let (key, value) = line.split_once('=').unwrap_or_default();
             match (key.trim(), value.trim()) {
                 ("cluster", id) => cluster = u128::from_str_radix(id, 16).ok(),
                 ("lifetime", time) => lifetime = humantime::parse_duration(time).ok(),
                 ("external", flag) => is_external = flag.parse::<bool>().ok(),
-                _ => return Err(unusable(path, format!("unknown setting {line:?}"))),
+                _ => {
+                    return Err(unusable_file_error(
+                        path,
+                        format!("unknown setting {line:?}"),
+                    ));
+                }
             }
         }
-        let invalid = |key: &str| unusable(path, format!("`{key}` is missing or invalid"));
+        let invalid =
+            |key: &str| unusable_file_error(path, format!("`{key}` is missing or invalid"));
         Ok(CaSettings {
             cluster: cluster.ok_or_else(|| invalid("cluster"))?,
             lifetime: lifetime.ok_or_else(|| invalid("lifetime"))?,
@@ -161,11 +172,12 @@ struct Signer {
 impl Signer {
     /// Reads the key in `dir`, and finds its latest certificate in `bundle`.
     fn read(dir: &Path, bundle: &str) -> Result<Self, CaError> {
-        let (bundle_path, key_path) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
+        let bundle_path = dir.join(CERTIFICATE_FILE);
+        let key_path = dir.join(KEY_FILE);
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(|_| {
             let reason = "no PEM private key found: expected unencrypted PKCS #8 (RSA, P-256, \
                 P-384 or Ed25519); convert the key with `openssl pkey`";
-            unusable(&key_path, reason)
+            unusable_file_error(&key_path, reason)
         })?;
         let matching = bundle.split_inclusive(PEM_END).filter_map(|pem| {
             let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
@@ -179,14 +191,14 @@ impl Signer {
                 "key does not match any certificate in {}; add the matching certificate",
                 bundle_path.display()
             );
-            return Err(unusable(&key_path, reason));
+            return Err(unusable_file_error(&key_path, reason));
         };
         if !is_ca {
-            return Err(unusable(&bundle_path, "not a CA certificate"));
+            return Err(unusable_file_error(&bundle_path, "not a CA certificate"));
         }
         if expires < OffsetDateTime::now_utc() {
             let reason = format!("CA expired on {}; rotate the CA", expires.date());
-            return Err(unusable(&bundle_path, reason));
+            return Err(unusable_file_error(&bundle_path, reason));
         }
         let certificate_pem = format!("{pem}\n");
         Ok(Signer {
@@ -205,14 +217,14 @@ pub struct IssuedCertificate {
     pub key_pem: String,
 }
 
-/// A private key without a certificate. It stays with its owner.
+/// A private key that is awaiting its certificate. The key never leaves its owner.
 pub struct PendingKey {
     pair: KeyPair,
     request: Vec<u8>,
 }
 
 impl PendingKey {
-    /// Creates a key from this machine's random numbers.
+    /// Generates a new key pair and a signing request for it.
     ///
     /// # Errors
     ///
@@ -311,12 +323,12 @@ impl CertificateAuthority {
     fn open(dir: &Path, bundle: String, settings: CaSettings) -> Result<Self, CaError> {
         let path = dir.join(CERTIFICATE_FILE);
         if CertificateDer::from_pem_slice(bundle.as_bytes()).is_err() {
-            return Err(unusable(&path, "no PEM certificate found"));
+            return Err(unusable_file_error(&path, "no PEM certificate found"));
         }
         // All nodes and clients get a copy of this file.
         if bundle.contains("PRIVATE KEY-----") {
             let reason = "file contains a private key; move the key to ca.key";
-            return Err(unusable(&path, reason));
+            return Err(unusable_file_error(&path, reason));
         }
         let signer = (!settings.is_external).then(|| Signer::read(dir, &bundle));
         let authority = CertificateAuthority {
@@ -333,7 +345,7 @@ impl CertificateAuthority {
                     "test certificate failed validation ({error}); the CA must permit names \
                      under .quorate, and its subject must not repeat an attribute such as DC"
                 );
-                return Err(unusable(&path, reason));
+                return Err(unusable_file_error(&path, reason));
             }
         }
         Ok(authority)
@@ -407,12 +419,12 @@ impl CertificateAuthority {
         Ok(params.serialize_request(&key.pair)?.pem()?)
     }
 
-    /// Signs a certificate (PEM) for the key of a [`PendingKey::request`]. It is valid from a day
-    /// ago, until `validity` from now or until the CA expires, if that is earlier. Nodes may
-    /// accept and dial. Clients may only dial.
+    /// Signs a certificate (PEM) for the key in a [`PendingKey::request`]. It is backdated by a
+    /// day, and expires after `validity` or with the CA, whichever is earlier. Node certificates
+    /// allow server and client authentication, and client certificates only the latter.
     ///
-    /// Only the key is taken from the request. The caller must make sure that the request came from
-    /// the party `identity`.
+    /// Only the key is taken from the request. The caller must ensure that the request came from
+    /// `identity`.
     ///
     /// # Errors
     ///
@@ -469,8 +481,9 @@ impl CertificateAuthority {
     /// Whether the current CA key has signed this certificate.
     #[must_use]
     pub fn has_signed(&self, certificate: &Certificate) -> bool {
-        let signer = self.signer.as_ref();
-        signer.is_some_and(|signer| certificate.is_issued_by(&signer.certificate_pem))
+        self.signer
+            .as_ref()
+            .is_some_and(|signer| certificate.is_issued_by(&signer.certificate_pem))
     }
 
     /// When the signing CA expires, which caps all its certificates. `None` for an external CA.
@@ -510,12 +523,13 @@ impl CertificateAuthority {
         &self.certificate_pem
     }
 
-    /// The CA's private key, or an empty text for an external CA. It is secret, because its holder
-    /// can impersonate any node.
+    /// The CA's private key, or an empty string for an external CA. Keep it secret: its holder can
+    /// impersonate any node.
     #[must_use]
     pub fn key_pem(&self) -> String {
-        let signer = self.signer.as_ref();
-        signer.map_or_else(String::new, |signer| signer.issuer.key().serialize_pem())
+        self.signer
+            .as_ref()
+            .map_or_else(String::new, |signer| signer.issuer.key().serialize_pem())
     }
 }
 
@@ -555,7 +569,7 @@ impl std::fmt::Debug for IssuedCertificate {
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 
-fn unusable(path: &Path, reason: impl Into<String>) -> CaError {
+fn unusable_file_error(path: &Path, reason: impl Into<String>) -> CaError {
     CaError::Unusable {
         path: path.to_owned(),
         reason: reason.into(),

@@ -1,4 +1,4 @@
-//! An established connection: the peer's identity, sending, receiving, and the reason of its end.
+//! An established connection: the peer's identity, sending, receiving, and close reasons.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use crate::log_throttle::{LogCategory, LogThrottle};
 use crate::outbox::{self, Outbox, SendError};
 use crate::tuning::{TransportSettings, window};
 
-/// The codes that tell the peer why this side closed the connection.
+/// The application error codes that this side sends when it closes a connection.
 pub(crate) mod code {
     /// Closed normally.
     pub(crate) const DONE: u32 = 0;
@@ -32,8 +32,8 @@ pub(crate) mod code {
     pub(crate) const REVOKED: u32 = 9;
 }
 
-/// Maximum number of complete large frames that wait for the receiver. It is small, because the
-/// budget in bytes is the actual limit.
+/// Maximum number of complete large frames queued for the receiver. It can be small, because the
+/// byte budget is the real limit.
 const LARGE_WAITING: usize = 4;
 
 /// How a connection ended.
@@ -94,19 +94,19 @@ pub(crate) struct SharedConnection {
 }
 
 impl SharedConnection {
-    fn close(&self, close_code: u32, why: CloseReason, words: &str) {
+    fn close(&self, close_code: u32, reason: CloseReason, message: &str) {
         self.outbox.close();
-        // Only the first close has the true reason. Closing again would make quinn forget the
+        // Only the first close carries the real reason. Closing again would make quinn discard the
         // peer's reason.
         if self.quic.close_reason().is_none() {
-            let _ = self.local_reason.set(why);
+            let _ = self.local_reason.set(reason);
             self.quic
-                .close(VarInt::from_u32(close_code), words.as_bytes());
+                .close(VarInt::from_u32(close_code), message.as_bytes());
         }
     }
 
     /// Closes the connection normally.
-    pub(crate) fn close_for(&self, reason: &str) {
+    pub(crate) fn close_gracefully(&self, reason: &str) {
         self.close(code::DONE, CloseReason::Local(reason.to_owned()), reason);
     }
 
@@ -118,8 +118,9 @@ impl SharedConnection {
             .set_max_concurrent_uni_streams(self.max_large_frames.into());
     }
 
-    /// Lets the peer send this many bytes beyond its window, once. quinn grants the credit of a
-    /// larger window at once, and shrinks a window only as bytes are read.
+    /// Grants the peer one-time flow control credit for this many bytes beyond its window. This
+    /// works because quinn grants a larger window's credit immediately, but only shrinks a window
+    /// as bytes are read.
     pub(crate) fn grant_credit(&self, bytes: usize) {
         let usual = self.window.load(Ordering::Relaxed);
         if usual > 0 {
@@ -129,7 +130,7 @@ impl SharedConnection {
     }
 
     /// Closes the connection of a peer that broke the framing rules.
-    pub(crate) fn violated(&self, violation: FramingError) {
+    pub(crate) fn close_for_violation(&self, violation: FramingError) {
         if self.quic.close_reason().is_some() {
             return;
         }
@@ -145,8 +146,8 @@ impl SharedConnection {
                 "closed connection after framing violation"
             );
         }
-        let words = violation.to_string();
-        self.close(code::VIOLATION, CloseReason::Violation(violation), &words);
+        let message = violation.to_string();
+        self.close(code::VIOLATION, CloseReason::Violation(violation), &message);
     }
 
     fn reason(&self, error: ConnectionError) -> CloseReason {
@@ -219,7 +220,8 @@ impl Connection {
         let unread = tuning.max_unread;
         tokio::spawn(inbox::read(link.clone(), large_tx, max_frame, unread));
         tokio::spawn({
-            let (link, tuning) = (link.clone(), tuning.clone());
+            let link = link.clone();
+            let tuning = tuning.clone();
             async move {
                 outbox::write(link.clone(), send, &tuning).await;
                 // This point is reached when the outbox is finished and everything is acknowledged,
@@ -333,7 +335,7 @@ impl DatagramReceiver {
     pub async fn recv(&self) -> Option<Bytes> {
         loop {
             let datagram = self.link.quic.read_datagram().await.ok()?;
-            // An empty one is a ping.
+            // Empty datagrams are pings.
             if !datagram.is_empty() {
                 return Some(datagram);
             }
@@ -371,7 +373,7 @@ impl Sender {
     }
 
     /// Reserves memory for a later frame of up to `bytes`. Returns `None` if the connection has no
-    /// [`Budget`], or no room in it.
+    /// [`Budget`], or the budget is exhausted.
     #[must_use]
     pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
         self.link.outbox.reserve(bytes)
@@ -395,9 +397,9 @@ impl Sender {
     ///
     /// # Errors
     ///
-    /// See [`SendError`]. No part of the frame was sent then. `Backlogged` is returned at
-    /// [`TransportSettings::max_background`] for each priority. It does not concern frames from
-    /// [`send`](Sender::send).
+    /// See [`SendError`]. No part of the frame was sent then. `Backlogged` is returned once a
+    /// priority's queue reaches [`TransportSettings::max_background`], which does not affect frames
+    /// from [`send`](Sender::send).
     pub fn send_background(
         &self,
         frame: impl Into<Bytes>,
@@ -439,14 +441,15 @@ impl Sender {
         self.link.admit(window_bytes);
     }
 
-    /// Queued bytes that QUIC has not accepted yet. This shows how far the peer is behind.
+    /// The number of queued bytes that QUIC has not accepted yet, which indicates how far the peer
+    /// lags.
     #[must_use]
     pub fn queued(&self) -> usize {
         self.link.outbox.waiting()
     }
 
-    /// Like [`Sender::queued`], plus an estimate of the bytes that wait in QUIC. Other traffic of
-    /// the connection makes the estimate too low.
+    /// Like [`Sender::queued`], plus an estimate of the bytes buffered in QUIC. Other traffic on
+    /// the connection makes this an underestimate.
     #[must_use]
     pub fn unsent(&self) -> usize {
         self.link.outbox.unsent(|| self.sent_bytes())
@@ -476,8 +479,8 @@ impl Sender {
         self.link.quic.stats().udp_rx.datagrams
     }
 
-    /// The highest [level](TransportSettings::feature_level) that both sides know. `None` if one is
-    /// a client.
+    /// The highest [feature level](TransportSettings::feature_level) that both sides support.
+    /// `None` if either side is a client.
     #[must_use]
     pub fn feature_level(&self) -> Option<u32> {
         self.link.level
@@ -532,7 +535,7 @@ impl Sender {
 
     /// Closes the connection at once. Queued frames are not sent. The peer receives the reason.
     pub fn close(&self, reason: &str) {
-        self.link.close_for(reason);
+        self.link.close_gracefully(reason);
     }
 
     /// Sends all queued frames, waits until the peer has acknowledged them, and closes the
@@ -578,10 +581,10 @@ impl Receiver {
         }
     }
 
-    /// Returns all frames of one read, at least one. `None` when no more frames will arrive
+    /// Returns all frames from one read (at least one), or `None` when no more frames will arrive
     /// ([`Sender::closed`] returns the reason). Handle the whole batch before the next call, so
-    /// that the responses are sent together. If `recv` is not called, this peer slows down, and
-    /// others are not affected.
+    /// that the responses are sent together. Not calling `recv` applies backpressure to this peer
+    /// only.
     ///
     /// The frames of a batch share a buffer of up to about 256 KiB, so copy data that is kept for
     /// long. Cancelling the future loses nothing.
@@ -594,17 +597,17 @@ impl Receiver {
             };
             tokio::select! {
                 biased;
-                read = stream.read_buf(self.decoder.space()) => match read {
+                read = stream.read_buf(self.decoder.read_buffer()) => match read {
                     // A reset or a lost connection ends the stream like an end of file. `closed`
                     // returns the actual reason.
                     Err(_) => self.stream = None,
                     Ok(0) if self.decoder.is_at_boundary() => self.stream = None,
                     Ok(0) => {
-                        self.link.violated(FramingError::Truncated);
+                        self.link.close_for_violation(FramingError::Truncated);
                         self.stream = None;
                     }
                     Ok(_) => {
-                        let batch = self.batch();
+                        let batch = self.take_complete_frames();
                         if !batch.is_empty() {
                             return Some(batch);
                         }
@@ -617,14 +620,14 @@ impl Receiver {
 
     /// Takes all complete frames: first the small ones, then the large ones. A steady flow of small
     /// frames therefore does not starve the large ones.
-    fn batch(&mut self) -> Vec<Bytes> {
+    fn take_complete_frames(&mut self) -> Vec<Bytes> {
         let mut frames = Vec::new();
         loop {
             match self.decoder.next() {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(violation) => {
-                    self.link.violated(violation);
+                    self.link.close_for_violation(violation);
                     self.stream = None;
                     break;
                 }

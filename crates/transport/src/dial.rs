@@ -1,5 +1,5 @@
-//! Dials a node: the handshake, the exchange of preambles, and errors that say which side rejected
-//! the other, and why.
+//! Dials a node: the handshake, the preamble exchange, and errors that identify which side rejected
+//! the connection and why.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,11 +16,10 @@ use crate::revocation::{self, RevocationChecker};
 use crate::tls::{self, Credentials, ExpectedPeer};
 use crate::tuning::{Side, TransportSettings};
 
-/// Why a dial failed. No frame was sent in any case.
+/// The reason why a dial failed. In every case, no frame was sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
-    /// There was no response in time. No process listens there, the network is down, or a firewall
-    /// drops UDP.
+    /// The dial timed out: no process is listening, the network is down, or a firewall drops UDP.
     #[error(
         "{address} did not respond within {within:?}; check that the node is running and UDP is \
          not blocked"
@@ -31,8 +30,8 @@ pub enum DialError {
         /// The timeout.
         within: Duration,
     },
-    /// The node accepts no new connections now. It has too many handshakes, or is shutting down.
-    /// Try later.
+    /// The node is not accepting new connections, because it has too many handshakes in progress or
+    /// is shutting down. Retry later.
     #[error("{address} is not accepting new connections")]
     Busy {
         /// The dialled address.
@@ -80,10 +79,10 @@ pub enum DialError {
     WrongIdentity {
         /// The dialled address.
         address: SocketAddr,
-        /// The party that responded.
+        /// The identity that responded instead.
         found: PeerName,
     },
-    /// The handshake failed in another way, or the peer is not part of Quorate.
+    /// The handshake failed for another reason, or the peer is not a Quorate node.
     #[error("handshake with {address} failed: {reason}")]
     Handshake {
         /// The dialled address.
@@ -129,18 +128,19 @@ pub(crate) async fn dial(
     revocation: &RevocationChecker,
 ) -> Result<Connection, DialError> {
     let mut tls = tls::dial_config(credentials, expected, tuning.feature_level);
-    tls.config.transport_config(tuning.transport(Side::Dialler));
+    tls.config
+        .transport_config(tuning.quic_config(Side::Dialler));
     let mut connecting = endpoint
         .connect_with(tls.config, address, &tls.server_name)
-        .map_err(|error| cannot_begin(address, &error))?;
+        .map_err(|error| local_dial_error(address, &error))?;
 
     let handshake = async {
-        // Only a timeout matters here, because `connecting` repeats all other errors.
+        // Only a timeout matters here, because awaiting `connecting` reports all other errors
+        // again.
         let responded = tokio::time::timeout(tuning.max_idle, connecting.handshake_data()).await;
         drop(responded.map_err(|_| ConnectionError::TimedOut)?);
         let quic = connecting.await?;
-        let peer = tls.presented.get().cloned();
-        let peer = peer.ok_or(HandshakeError::Other(
+        let peer = tls.presented.get().cloned().ok_or(HandshakeError::Other(
             "no peer certificate presented".into(),
         ))?;
         revocation
@@ -186,7 +186,7 @@ pub(crate) async fn dial(
             Err(DialError::Revoked { address, reason })
         }
         Ok(Err(HandshakeError::Connection(error))) => {
-            Err(explain(address, &error, tls.presented.get(), tuning))
+            Err(to_dial_error(address, &error, tls.presented.get(), tuning))
         }
         Err(_) => Err(DialError::Unreachable {
             address,
@@ -224,7 +224,7 @@ impl HandshakeError {
     }
 }
 
-fn cannot_begin(address: SocketAddr, error: &ConnectError) -> DialError {
+fn local_dial_error(address: SocketAddr, error: &ConnectError) -> DialError {
     let reason = match error {
         ConnectError::EndpointStopping => "endpoint closed".into(),
         ConnectError::InvalidRemoteAddress(_) => {
@@ -237,25 +237,25 @@ fn cannot_begin(address: SocketAddr, error: &ConnectError) -> DialError {
     DialError::Local { address, reason }
 }
 
-/// Converts the error of a failed dial. `wrong` is the party in the certificate of the peer, if the
-/// cluster's CA issued that certificate. It is a separate argument, because `ConnectionError`
-/// cannot contain it.
-fn explain(
+/// Converts a connection error into a [`DialError`]. `presented` is the name in the peer's
+/// certificate, if the cluster's CA issued it. It is passed separately because `ConnectionError`
+/// cannot carry it.
+fn to_dial_error(
     address: SocketAddr,
     error: &ConnectionError,
-    wrong: Option<&PeerName>,
+    presented: Option<&PeerName>,
     tuning: &TransportSettings,
 ) -> DialError {
-    let version = || DialError::Version {
+    let version_mismatch = || DialError::Version {
         address,
-        ours: tls::protocol(),
+        ours: tls::alpn_name(),
     };
     match error {
         ConnectionError::TimedOut => DialError::Unreachable {
             address,
             within: tuning.max_idle,
         },
-        ConnectionError::VersionMismatch => version(),
+        ConnectionError::VersionMismatch => version_mismatch(),
         ConnectionError::LocallyClosed => DialError::Local {
             address,
             reason: "endpoint closed".into(),
@@ -266,12 +266,12 @@ fn explain(
             DialError::Busy { address }
         }
         ConnectionError::ConnectionClosed(close) => {
-            let words = String::from_utf8_lossy(&close.reason);
-            match alert(close.error_code) {
-                Some(NO_APPLICATION_PROTOCOL) => version(),
-                Some(code) if is_about_certificate(code) => DialError::OurCertificate {
+            let detail = String::from_utf8_lossy(&close.reason);
+            match tls_alert(close.error_code) {
+                Some(NO_APPLICATION_PROTOCOL) => version_mismatch(),
+                Some(code) if is_certificate_alert(code) => DialError::OurCertificate {
                     address,
-                    reason: describe(code, &words),
+                    reason: describe_alert(code, &detail),
                 },
                 _ => DialError::Handshake {
                     address,
@@ -279,15 +279,15 @@ fn explain(
                 },
             }
         }
-        ConnectionError::TransportError(local) => match (alert(local.code), wrong) {
-            (Some(NO_APPLICATION_PROTOCOL), _) => version(),
+        ConnectionError::TransportError(local) => match (tls_alert(local.code), presented) {
+            (Some(NO_APPLICATION_PROTOCOL), _) => version_mismatch(),
             (Some(_), Some(found)) => DialError::WrongIdentity {
                 address,
                 found: found.clone(),
             },
-            (Some(code), None) if is_about_certificate(code) => DialError::PeerCertificate {
+            (Some(code), None) if is_certificate_alert(code) => DialError::PeerCertificate {
                 address,
-                reason: describe(code, &local.reason),
+                reason: describe_alert(code, &local.reason),
             },
             _ => DialError::Handshake {
                 address,
@@ -309,14 +309,14 @@ const CERTIFICATE_REQUIRED: u8 = 116;
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
 /// The TLS alert in a QUIC error code. Alerts are mapped to 0x100 and above (RFC 9001 section 4.8).
-fn alert(code: TransportErrorCode) -> Option<u8> {
+fn tls_alert(code: TransportErrorCode) -> Option<u8> {
     let code = u64::from(code);
     (0x100..0x200)
         .contains(&code)
         .then_some((code & 0xff) as u8)
 }
 
-fn is_about_certificate(alert: u8) -> bool {
+fn is_certificate_alert(alert: u8) -> bool {
     // The alerts 42 to 49, from bad_certificate to access_denied, are about certificates, except 47
     // (illegal_parameter).
     matches!(
@@ -326,7 +326,7 @@ fn is_about_certificate(alert: u8) -> bool {
 }
 
 /// Describes a TLS alert, with the library's detail if it adds something.
-fn describe(alert: u8, detail: &str) -> String {
+fn describe_alert(alert: u8, detail: &str) -> String {
     let detail = detail
         .strip_prefix("invalid peer certificate: ")
         .unwrap_or(detail);
@@ -345,28 +345,34 @@ fn describe(alert: u8, detail: &str) -> String {
 }
 
 /// Describes a failed handshake for the acceptor's log.
-pub(crate) fn explain_to_acceptor(error: &ConnectionError) -> String {
+pub(crate) fn describe_accept_error(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::TransportError(local) => match alert(local.code) {
-            Some(code) if is_about_certificate(code) => {
+        ConnectionError::TransportError(local) => match tls_alert(local.code) {
+            Some(code) if is_certificate_alert(code) => {
                 format!(
                     "failed to verify peer certificate: {}",
-                    describe(code, &local.reason)
+                    describe_alert(code, &local.reason)
                 )
             }
             Some(NO_APPLICATION_PROTOCOL) => format!(
                 "incompatible protocol: peer does not support {}",
-                tls::protocol()
+                tls::alpn_name()
             ),
             _ => local.reason.clone(),
         },
         ConnectionError::ConnectionClosed(close) => {
-            let words = String::from_utf8_lossy(&close.reason);
-            match alert(close.error_code) {
-                Some(code) if is_about_certificate(code) => {
-                    format!("peer rejected our certificate: {}", describe(code, &words))
+            let detail = String::from_utf8_lossy(&close.reason);
+            match tls_alert(close.error_code) {
+                Some(code) if is_certificate_alert(code) => {
+                    format!(
+                        "peer rejected our certificate: {}",
+                        describe_alert(code, &detail)
+                    )
                 }
-                Some(code) => format!("peer aborted the handshake: {}", describe(code, &words)),
+                Some(code) => format!(
+                    "peer aborted the handshake: {}",
+                    describe_alert(code, &detail)
+                ),
                 None => format!("peer aborted the handshake: {error}"),
             }
         }

@@ -23,12 +23,12 @@ use crate::socket;
 use crate::tls::{self, Credentials, ExpectedPeer};
 use crate::tuning::{Side, Timers, TransportSettings};
 
-/// Maximum number of new connections that wait for a decision. Each is one datagram, and is looked
-/// at as soon as it arrives.
+/// Maximum number of incoming connections waiting to be accepted or refused. Each is a single
+/// datagram, and is examined as soon as it arrives.
 const INCOMING_MAX: usize = 256;
 
-/// Maximum bytes that are buffered for one such connection. The first flight of a handshake is a
-/// few datagrams.
+/// Maximum bytes buffered per waiting incoming connection. The first flight of a handshake is a few
+/// datagrams.
 const INCOMING_BYTES: u64 = 64 * 1024;
 
 /// Why an endpoint could not be opened.
@@ -53,13 +53,13 @@ pub enum BindError {
     NotANode(Identity),
 }
 
-/// The new credentials belong to another party than the endpoint. The endpoint keeps its old ones.
+/// The new credentials have a different identity than the endpoint, which keeps its old ones.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("identity mismatch: new certificate belongs to {found}, expected {own}")]
 pub struct RenewError {
-    /// The party that the new credentials belong to.
+    /// The identity in the new credentials.
     pub found: PeerName,
-    /// The party that the endpoint belongs to.
+    /// The endpoint's identity.
     pub own: PeerName,
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Shared {
     pub(crate) roots: TrustedRoots,
     tuning: Mutex<TransportSettings>,
     log_throttle: Arc<LogThrottle>,
-    /// The addresses of nodes that it has dialled.
+    /// The node addresses that this endpoint has dialled.
     nodes: Arc<KnownPeers>,
     revocation: RevocationChecker,
     accepting: Option<AbortHandle>,
@@ -111,7 +111,7 @@ impl Endpoint {
         if let client @ Identity::Client(_) = &credentials.name().identity {
             return Err(BindError::NotANode(client.clone()));
         }
-        let quic = open(address, Some(accepting(credentials, &tuning)), &tuning)?;
+        let quic = open_quic_endpoint(address, Some(server_config(credentials, &tuning)), &tuning)?;
 
         let log_throttle = Arc::new(LogThrottle::default());
         let nodes = Arc::new(KnownPeers::default());
@@ -157,8 +157,8 @@ impl Endpoint {
         tuning: TransportSettings,
     ) -> Result<Self, BindError> {
         // A system without IPv6 rejects the first address. The endpoint then uses only IPv4.
-        let quic = open((Ipv6Addr::UNSPECIFIED, 0).into(), None, &tuning)
-            .or_else(|_| open((Ipv4Addr::UNSPECIFIED, 0).into(), None, &tuning))?;
+        let quic = open_quic_endpoint((Ipv6Addr::UNSPECIFIED, 0).into(), None, &tuning)
+            .or_else(|_| open_quic_endpoint((Ipv4Addr::UNSPECIFIED, 0).into(), None, &tuning))?;
         let shared = Shared {
             quic,
             name: credentials.name().clone(),
@@ -213,7 +213,7 @@ impl Endpoint {
     ///
     /// # Errors
     ///
-    /// [`RenewError`] if the credentials belong to another party than this endpoint. Nothing is
+    /// [`RenewError`] if the credentials have a different identity than this endpoint. Nothing is
     /// changed then.
     pub fn renew(&self, credentials: &Credentials) -> Result<(), RenewError> {
         let name = &self.shared.name;
@@ -224,8 +224,11 @@ impl Endpoint {
                 own: name.clone(),
             });
         }
-        let own = self.shared.credentials.write();
-        *own.unwrap_or_else(PoisonError::into_inner) = credentials.clone();
+        *self
+            .shared
+            .credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = credentials.clone();
         self.shared.roots.update(credentials);
         self.configure_acceptor();
         Ok(())
@@ -242,23 +245,26 @@ impl Endpoint {
         self.configure_acceptor();
     }
 
-    /// Applies the present credentials and tuning to the connections that peers open from now on.
+    /// Applies the current credentials and settings to future incoming connections.
     fn configure_acceptor(&self) {
         if self.shared.accepting.is_some() {
             // The lock orders concurrent calls, so that the last one sees all changes.
             let tuning = self.tuning();
-            let config = accepting(&self.credentials(), &tuning);
+            let config = server_config(&self.credentials(), &tuning);
             self.shared.quic.set_server_config(Some(config));
         }
     }
 
-    /// The tuning for new connections.
+    /// Locks the settings for new connections.
     fn tuning(&self) -> MutexGuard<'_, TransportSettings> {
-        let tuning = self.shared.tuning.lock();
-        tuning.unwrap_or_else(PoisonError::into_inner)
+        self.shared
+            .tuning
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A function that returns this endpoint while other handles keep it open.
+    /// Returns a weak handle: a closure that yields this endpoint as long as other handles keep it
+    /// open.
     pub(crate) fn downgrade(&self) -> impl Fn() -> Option<Endpoint> + Send + Sync + use<> {
         let weak = Arc::downgrade(&self.shared);
         move || weak.upgrade().map(|shared| Endpoint { shared })
@@ -267,8 +273,11 @@ impl Endpoint {
     /// The credentials for new connections.
     #[must_use]
     pub fn credentials(&self) -> Credentials {
-        let own = self.shared.credentials.read();
-        own.unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared
+            .credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Opens a connection to a node. When this returns, the connection is established, and both
@@ -290,7 +299,7 @@ impl Endpoint {
             nodes,
             ..
         } = &*self.shared;
-        nodes.dialled(address);
+        nodes.record_dial(address);
         let tuning = self.tuning().clone();
         dial::dial(
             quic,
@@ -302,8 +311,12 @@ impl Endpoint {
             &self.shared.revocation,
         )
         .await
-        .inspect(|connection| self.shared.revocation.guard(connection.sender()))
-        .inspect(|connection| self.shared.roots.enforce(connection.sender()))
+        .inspect(|connection| {
+            self.shared
+                .revocation
+                .close_when_revoked(connection.sender())
+        })
+        .inspect(|connection| self.shared.roots.close_when_untrusted(connection.sender()))
     }
 
     /// Adds revocations. The endpoint closes its connections with revoked peers, and neither
@@ -348,7 +361,7 @@ impl Endpoint {
         self.credentials().name().generation
     }
 
-    /// The message for users, if the certificate in use is known to be revoked.
+    /// Returns a user-facing message if the certificate in use is known to be revoked.
     #[must_use]
     pub fn own_revocation(&self) -> Option<String> {
         let is_revoked = self.shared.revocation.is_revoked(self.credentials().name());
@@ -364,8 +377,8 @@ impl Endpoint {
             .close(VarInt::from_u32(code::DONE), reason.as_bytes());
     }
 
-    /// Waits until the peers know about all closed connections, for at most `within`. If a process
-    /// ends right after [`Endpoint::close`], its peers may otherwise notice only by a timeout.
+    /// Waits up to `within` for peers to be notified of all closed connections. Without this, if a
+    /// process exits right after [`Endpoint::close`], its peers may only notice through a timeout.
     pub async fn wait_idle(&self, within: Duration) {
         let _ = tokio::time::timeout(within, self.shared.quic.wait_idle()).await;
     }
@@ -381,26 +394,27 @@ impl fmt::Debug for Endpoint {
 }
 
 /// The configuration for accepted connections.
-fn accepting(credentials: &Credentials, tuning: &TransportSettings) -> quinn::ServerConfig {
+fn server_config(credentials: &Credentials, tuning: &TransportSettings) -> quinn::ServerConfig {
     let mut server = tls::node_config(credentials, tuning.feature_level);
     server
-        .transport_config(tuning.transport(Side::Acceptor))
+        .transport_config(tuning.quic_config(Side::Acceptor))
         .max_incoming(INCOMING_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
         .incoming_buffer_size_total(INCOMING_BYTES * 64);
     server
 }
 
-fn open(
+fn open_quic_endpoint(
     address: SocketAddr,
     server: Option<quinn::ServerConfig>,
     tuning: &TransportSettings,
 ) -> Result<quinn::Endpoint, BindError> {
-    let failed = |source: io::Error| match source.kind() {
+    let bind_error = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::InUse(address),
         _ => BindError::Io { address, source },
     };
-    let socket = socket::bind(address, tuning.socket_buffer).map_err(failed)?;
+    let socket = socket::bind(address, tuning.socket_buffer).map_err(bind_error)?;
     let runtime = Arc::new(quinn::TokioRuntime);
-    quinn::Endpoint::new(quinn::EndpointConfig::default(), server, socket, runtime).map_err(failed)
+    quinn::Endpoint::new(quinn::EndpointConfig::default(), server, socket, runtime)
+        .map_err(bind_error)
 }

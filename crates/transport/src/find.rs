@@ -1,4 +1,4 @@
-//! Dials a node by its host name, also after nodes have exchanged their addresses.
+//! Dials a node by host name, even after nodes have swapped addresses.
 //!
 //! Containers that restart together may swap addresses while DNS still has the old ones. If another
 //! node responds at the target's address, dialling continues at that other node's address. The swap
@@ -14,19 +14,19 @@ use crate::tls::ExpectedPeer;
 /// The longest cycle that a search follows. Each step costs a handshake.
 const CYCLE_MAX: usize = 16;
 
-/// Why a node was not found. It describes the failure at the node's own address.
+/// The reason why a node was not found, as observed at the node's own address.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// The name has no address.
+    /// The host name could not be resolved.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// The dial of the name's last address has failed.
+    /// Dialling failed. This is the error for the last resolved address.
     #[error(transparent)]
     Dial(#[from] DialError),
 }
 
 impl DiscoveryError {
-    /// The node that has responded in place of the wanted one.
+    /// Returns the node that responded instead of the expected one.
     fn other_node(&self) -> Option<u64> {
         match self {
             DiscoveryError::Dial(DialError::WrongIdentity { found, .. }) => match found.identity {
@@ -39,8 +39,8 @@ impl DiscoveryError {
 }
 
 impl Endpoint {
-    /// Opens a connection to `node`, whose address is `at` (`host:port`). If another node responds
-    /// there, this looks for `node` at the address that `address_of` returns for the other one.
+    /// Opens a connection to `node` at `address` (`host:port`). If a different node responds, this
+    /// tries the address that `address_of` returns for that node.
     ///
     /// # Errors
     ///
@@ -48,14 +48,15 @@ impl Endpoint {
     pub async fn find(
         &self,
         node: u64,
-        at: &str,
+        address: &str,
         address_of: impl Fn(u64) -> Option<String>,
     ) -> Result<Connection, DiscoveryError> {
-        let failure = match self.dial_name(node, at).await {
+        let failure = match self.dial_name(node, address).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
-        let (mut tried, mut other) = (vec![at.to_owned()], failure.other_node());
+        let mut tried = vec![address.to_owned()];
+        let mut other = failure.other_node();
         while let Some(next) = other.and_then(&address_of)
             && !tried.contains(&next)
             && tried.len() < CYCLE_MAX
@@ -71,8 +72,8 @@ impl Endpoint {
 
     /// Tries all addresses of a host name in turn. The name is resolved each time, because its
     /// addresses may change.
-    async fn dial_name(&self, node: u64, at: &str) -> Result<Connection, DiscoveryError> {
-        let mut addresses = resolve(at).await?.into_iter();
+    async fn dial_name(&self, node: u64, host_port: &str) -> Result<Connection, DiscoveryError> {
+        let mut addresses = resolve(host_port).await?.into_iter();
         let mut address = addresses.next().expect("a resolved name has an address");
         loop {
             let dialled = self.dial(address, ExpectedPeer::Node(node)).await;

@@ -5,7 +5,7 @@
 //!   a large frame, on its own stream:                             length:u32 body  end of stream
 //! ```
 //!
-//! Frames that are not urgent travel in batches: see `batch`.
+//! Background frames are sent in batches: see `batch`.
 //!
 //! All numbers are big-endian. The first eight bytes of the shared stream are the preamble. Each
 //! side sends it once. The acceptor's preamble also confirms that it has accepted the dialler's
@@ -19,7 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// costs as much in the worst case.
 pub const INLINE_MAX: usize = 64 * 1024;
 
-/// Length of a frame's header, which is the length of the frame, in bytes.
+/// Size of a frame's length prefix, in bytes.
 pub(crate) const HEADER: usize = 4;
 
 /// Maximum bytes in one read from the shared stream.
@@ -35,10 +35,10 @@ const MAGIC: [u8; 4] = *b"QRTE";
 /// Length of the preamble in bytes.
 pub(crate) const PREAMBLE: usize = 8;
 
-/// How a peer broke the framing rules. Its connection is closed, and no other is affected.
+/// A framing violation by a peer. It closes that peer's connection and affects no other.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FramingError {
-    /// A frame without any bytes, which cannot even contain its type.
+    /// A zero-length frame. A frame needs at least one byte for its type.
     #[error("zero-length frame")]
     Empty,
     /// A length above the limit. The frame was rejected before any memory was allocated for it.
@@ -102,18 +102,18 @@ pub(crate) fn put(buffer: &mut BytesMut, body: &[u8]) {
 pub(crate) struct Decoder {
     buffer: BytesMut,
     max: u32,
-    /// The size of the next buffer. It doubles whenever a read has filled the last one. So idle
-    /// connections keep small buffers.
+    /// The size of the next buffer. It starts small and doubles whenever a read fills the current
+    /// buffer, so idle connections keep small buffers.
     read_size: usize,
 }
 
 impl Decoder {
     pub(crate) fn new(max: u32) -> Self {
-        Decoder::of(BytesMut::new(), max)
+        Decoder::with_buffer(BytesMut::new(), max)
     }
 
     /// A decoder that starts with these bytes.
-    pub(crate) fn of(buffer: BytesMut, max: u32) -> Self {
+    pub(crate) fn with_buffer(buffer: BytesMut, max: u32) -> Self {
         Decoder {
             buffer,
             max,
@@ -124,7 +124,7 @@ impl Decoder {
     /// The buffer for the next bytes of the stream. It grows with the bytes that have arrived, not
     /// with announced lengths. At most about half of the buffer is unused, plus the room for one
     /// read.
-    pub(crate) fn space(&mut self) -> &mut BytesMut {
+    pub(crate) fn read_buffer(&mut self) -> &mut BytesMut {
         let free = self.buffer.capacity() - self.buffer.len();
         if free == 0 {
             self.read_size = READ_SIZE.min(2 * self.read_size);
@@ -180,7 +180,7 @@ mod tests {
             let mut decoder = Decoder::new(10_000);
             let mut frames = Vec::new();
             for piece in wire.chunks(step) {
-                decoder.space().put_slice(piece);
+                decoder.read_buffer().put_slice(piece);
                 while let Some(frame) = decoder.next().unwrap() {
                     frames.push(frame.to_vec());
                 }
@@ -194,10 +194,10 @@ mod tests {
     fn an_announced_length_allocates_nothing() {
         let max = 9 * 1024 * 1024;
         let mut decoder = Decoder::new(max);
-        decoder.space().put_u32(max);
+        decoder.read_buffer().put_u32(max);
         assert_eq!(decoder.next(), Ok(None));
         assert!(
-            decoder.space().capacity() <= READ_SIZE,
+            decoder.read_buffer().capacity() <= READ_SIZE,
             "memory was allocated for an announced length"
         );
         assert!(!decoder.is_at_boundary());
@@ -223,7 +223,7 @@ mod tests {
             ),
         ] {
             let mut decoder = Decoder::new(1_000);
-            decoder.space().put_u32(announced);
+            decoder.read_buffer().put_u32(announced);
             assert_eq!(decoder.next(), Err(violation));
         }
     }

@@ -5,9 +5,9 @@
 //! that has the most in progress. An active handshake ends within a few round trips, so this mostly
 //! ends stalled ones.
 //!
-//! An address that starts many handshakes takes no slot from an address with fewer. So a few
-//! addresses cannot keep out all others. A node that this endpoint dials itself never loses its
-//! slot to another peer. It is rejected only if all slots belong to such nodes or to authenticated
+//! An address that starts many handshakes cannot take a slot from an address with fewer, so a few
+//! addresses cannot lock out all others. A node that this endpoint dials itself never loses its
+//! slot to another peer, and is only rejected if all slots belong to such nodes or to authenticated
 //! peers.
 
 use std::collections::BTreeMap;
@@ -17,23 +17,23 @@ use std::time::{Duration, Instant};
 
 use tokio::task::AbortHandle;
 
-/// The minimum time that a handshake keeps its place. It may lose the place earlier only to an
-/// address that has no handshake in progress, if its own address has several. A shorter time would
-/// end handshakes over long distances. It also limits the CPU that unauthenticated peers can use,
+/// The minimum time that a handshake keeps its slot. It can only be evicted earlier if its address
+/// has several handshakes in progress and the new peer's address has none. A shorter time would
+/// abort long-distance handshakes. This also limits the CPU that unauthenticated peers can use,
 /// because each handshake costs signatures.
 const SLOT_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// Maximum number of remembered node addresses: twice as many as a layout can have nodes.
 const KNOWN_PEERS_MAX: usize = 2048;
 
-/// The decision on a new peer.
+/// The admission decision for a new peer.
 #[derive(Debug)]
 pub(crate) enum Admission {
-    /// The peer has a place.
+    /// The peer got a free slot.
     Admitted(HandshakeSlot),
-    /// The peer has a place. The handshake of the peer at this address was ended for it.
+    /// The peer got a slot by evicting a handshake from the given address.
     Replaced(SocketAddr, HandshakeSlot),
-    /// No place is available now.
+    /// No slot is available.
     Full,
 }
 
@@ -53,11 +53,11 @@ struct Handshake {
     from: SocketAddr,
     since: Instant,
     is_node: bool,
-    /// Ends the handshake. `None` before its task runs, and once the peer is authenticated.
+    /// Aborts the handshake. `None` before its task is spawned, and once the peer is authenticated.
     task: Option<AbortHandle>,
 }
 
-/// A place among the handshakes. Dropping it frees the place.
+/// A slot in the handshake table, released on drop.
 #[derive(Debug)]
 pub(crate) struct HandshakeSlot {
     all: HandshakeLimiter,
@@ -77,21 +77,22 @@ impl HandshakeLimiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether more than half of the places are taken.
-    pub(crate) fn is_crowded(&self) -> bool {
+    /// Whether more than half of the slots are taken.
+    pub(crate) fn is_over_half_full(&self) -> bool {
         let table = self.table();
         table.in_progress.len() > table.max / 2
     }
 
-    /// Gives a place to the peer at this address, if one is available.
+    /// Assigns a slot to the peer at this address, evicting another handshake if necessary and
+    /// allowed.
     pub(crate) fn admit(&self, from: SocketAddr, is_node: bool, now: Instant) -> Admission {
         let mut table = self.table();
-        let mut ended = None;
+        let mut evicted = None;
         if table.in_progress.len() >= table.max {
-            let Some(id) = table.to_evict(from, is_node, now) else {
+            let Some(id) = table.eviction_candidate(from, is_node, now) else {
                 return Admission::Full;
             };
-            ended = table.in_progress.remove(&id);
+            evicted = table.in_progress.remove(&id);
         }
         let id = table.next;
         table.next += 1;
@@ -107,18 +108,18 @@ impl HandshakeLimiter {
             all: self.clone(),
             id,
         };
-        match ended {
+        match evicted {
             None => Admission::Admitted(slot),
-            Some(ended) => {
-                if let Some(task) = ended.task {
+            Some(evicted) => {
+                if let Some(task) = evicted.task {
                     task.abort();
                 }
-                Admission::Replaced(ended.from, slot)
+                Admission::Replaced(evicted.from, slot)
             }
         }
     }
 
-    /// Registers the task that executes the handshake of this place.
+    /// Registers the task that runs this slot's handshake.
     pub(crate) fn set_task(&self, id: u64, task: AbortHandle) {
         if let Some(handshake) = self.table().in_progress.get_mut(&id) {
             handshake.task = Some(task);
@@ -127,23 +128,22 @@ impl HandshakeLimiter {
 }
 
 impl HandshakeTable {
-    /// The handshake that loses its place to a new peer, if there is one.
-    fn to_evict(&self, new: SocketAddr, is_node: bool, now: Instant) -> Option<u64> {
-        let mut of_network: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    /// Chooses the handshake to evict in favour of a new peer, if any is eligible.
+    fn eviction_candidate(&self, new: SocketAddr, is_node: bool, now: Instant) -> Option<u64> {
+        let mut per_network: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for handshake in self.in_progress.values() {
-            *of_network.entry(network(handshake.from)).or_default() += 1;
+            *per_network.entry(network(handshake.from)).or_default() += 1;
         }
-        let own = of_network.get(&network(new)).copied().unwrap_or(0);
-        let may_end = |h: &Handshake| {
-            let count = of_network[&network(h.from)];
-            let is_old = now.saturating_duration_since(h.since) >= SLOT_TIME_MIN;
+        let own = per_network.get(&network(new)).copied().unwrap_or(0);
+        let candidates = self.in_progress.iter().filter(|(_, handshake)| {
+            let count = per_network[&network(handshake.from)];
+            let is_old = now.saturating_duration_since(handshake.since) >= SLOT_TIME_MIN;
             let is_fair = count >= own && (is_old || (own == 0 && count > 1));
-            !h.is_node && h.task.is_some() && (is_node || is_fair)
-        };
-        let candidates = self.in_progress.iter().filter(|(_, h)| may_end(h));
+            !handshake.is_node && handshake.task.is_some() && (is_node || is_fair)
+        });
         // Ids ascend, so the smallest id of a network is its oldest handshake.
         let (id, _) =
-            candidates.max_by_key(|(id, h)| (of_network[&network(h.from)], u64::MAX - **id))?;
+            candidates.max_by_key(|(id, h)| (per_network[&network(h.from)], u64::MAX - **id))?;
         Some(*id)
     }
 }
@@ -162,8 +162,8 @@ impl HandshakeSlot {
         self.id
     }
 
-    /// Marks the peer as authenticated. Its place cannot be taken any more.
-    pub(crate) fn keep(&self) {
+    /// Marks the peer as authenticated, which protects its slot from eviction.
+    pub(crate) fn mark_authenticated(&self) {
         if let Some(handshake) = self.all.table().in_progress.get_mut(&self.id) {
             handshake.task = None;
         }
@@ -176,35 +176,35 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// The addresses that this endpoint has dialled. They are nodes, which also dial this endpoint from
-/// there.
+/// The addresses that this endpoint has dialled. They belong to nodes, which dial this endpoint
+/// from the same addresses.
 #[derive(Debug, Default)]
 pub(crate) struct KnownPeers(Mutex<DialHistory>);
 
 #[derive(Debug, Default)]
 struct DialHistory {
     count: u64,
-    /// For each address, the number of its latest dial.
+    /// The sequence number of the latest dial, per address.
     last: BTreeMap<SocketAddr, u64>,
 }
 
 impl KnownPeers {
-    pub(crate) fn dialled(&self, address: SocketAddr) {
-        let mut dialled = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        dialled.count += 1;
-        let count = dialled.count;
-        dialled.last.insert(address, count);
-        if dialled.last.len() > KNOWN_PEERS_MAX {
-            let oldest = dialled.last.iter().min_by_key(|(_, at)| **at);
+    pub(crate) fn record_dial(&self, address: SocketAddr) {
+        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        history.count += 1;
+        let count = history.count;
+        history.last.insert(address, count);
+        if history.last.len() > KNOWN_PEERS_MAX {
+            let oldest = history.last.iter().min_by_key(|(_, at)| **at);
             if let Some(address) = oldest.map(|(address, _)| *address) {
-                dialled.last.remove(&address);
+                history.last.remove(&address);
             }
         }
     }
 
     pub(crate) fn contains(&self, address: SocketAddr) -> bool {
-        let dialled = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        dialled.last.contains_key(&address)
+        let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        history.last.contains_key(&address)
     }
 }
 
@@ -217,16 +217,16 @@ mod tests {
     }
 
     /// Admits a peer whose handshake then stalls.
-    fn stalls(all: &HandshakeLimiter, from: SocketAddr, now: Instant) -> Admission {
-        let admission = all.admit(from, false, now);
+    fn admit_stalled(limiter: &HandshakeLimiter, from: SocketAddr, now: Instant) -> Admission {
+        let admission = limiter.admit(from, false, now);
         if let Admission::Admitted(slot) | Admission::Replaced(_, slot) = &admission {
             let task = tokio::spawn(std::future::pending::<()>());
-            all.set_task(slot.id(), task.abort_handle());
+            limiter.set_task(slot.id(), task.abort_handle());
         }
         admission
     }
 
-    fn ended(admission: &Admission) -> Option<SocketAddr> {
+    fn evicted_address(admission: &Admission) -> Option<SocketAddr> {
         match admission {
             Admission::Replaced(from, _) => Some(*from),
             _ => None,
@@ -235,86 +235,85 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_peer_replaces_the_oldest_handshake_of_the_busiest_address() {
-        let all = HandshakeLimiter::new(4);
+        let limiter = HandshakeLimiter::new(4);
         let start = Instant::now();
         let late = start + SLOT_TIME_MIN;
-        let mut held = vec![stalls(&all, peer(1, 1), start)];
+        let mut held = vec![admit_stalled(&limiter, peer(1, 1), start)];
         for port in 1..4 {
-            held.push(stalls(&all, peer(2, port), start));
+            held.push(admit_stalled(&limiter, peer(2, port), start));
         }
         assert!(held.iter().all(|a| matches!(a, Admission::Admitted(_))));
-        // All handshakes are too young to be ended for an address that has one already.
-        let early = stalls(&all, peer(1, 2), late - Duration::from_millis(1));
+        // All handshakes are too recent to be evicted for an address that already has one.
+        let early = admit_stalled(&limiter, peer(1, 2), late - Duration::from_millis(1));
         assert!(matches!(early, Admission::Full));
-        // The oldest handshake of the address with the most is ended. It does not matter which
-        // address the new peer has.
-        let one = stalls(&all, peer(3, 1), late);
-        assert_eq!(ended(&one), Some(peer(2, 1)));
-        let two = stalls(&all, peer(2, 4), late);
-        assert_eq!(ended(&two), Some(peer(2, 2)));
-        // Dropped places are free again.
+        // The oldest handshake of the busiest address is evicted, whatever the new peer's address.
+        let one = admit_stalled(&limiter, peer(3, 1), late);
+        assert_eq!(evicted_address(&one), Some(peer(2, 1)));
+        let two = admit_stalled(&limiter, peer(2, 4), late);
+        assert_eq!(evicted_address(&two), Some(peer(2, 2)));
+        // Dropped slots are free again.
         drop(held);
-        let three = stalls(&all, peer(4, 1), late);
+        let three = admit_stalled(&limiter, peer(4, 1), late);
         assert!(matches!(three, Admission::Admitted(_)));
     }
 
     #[tokio::test]
     async fn bursts_from_a_few_addresses_do_not_keep_out_others() {
-        let all = HandshakeLimiter::new(64);
+        let limiter = HandshakeLimiter::new(64);
         let mut now = Instant::now();
         let mut held = Vec::new();
         for burst in 0..80 {
             for port in 0..10 {
-                held.push(stalls(
-                    &all,
+                held.push(admit_stalled(
+                    &limiter,
                     peer(burst % 8, u16::from(burst) * 10 + port),
                     now,
                 ));
             }
-            let client = stalls(&all, peer(100 + burst, 1), now);
+            let client = admit_stalled(&limiter, peer(100 + burst, 1), now);
             assert!(!matches!(client, Admission::Full), "burst {burst}");
-            // The bursts that follow do not take the place of a slow client.
+            // Later bursts do not evict a slow client.
             now += SLOT_TIME_MIN;
             for port in 0..100 {
-                held.push(stalls(&all, peer(burst % 8, 10_000 + port), now));
+                held.push(admit_stalled(&limiter, peer(burst % 8, 10_000 + port), now));
             }
             let own = network(peer(100 + burst, 1));
-            let table = all.table();
-            let mut left = table.in_progress.values().map(|h| network(h.from));
-            assert!(left.any(|network| network == own), "burst {burst}");
+            let table = limiter.table();
+            let mut remaining = table.in_progress.values().map(|h| network(h.from));
+            assert!(remaining.any(|network| network == own), "burst {burst}");
         }
     }
 
     #[tokio::test]
-    async fn a_dialled_node_always_gets_a_place_and_keeps_it() {
-        let all = HandshakeLimiter::new(2);
+    async fn dialled_node_always_gets_a_slot_and_keeps_it() {
+        let limiter = HandshakeLimiter::new(2);
         let start = Instant::now();
         let _strangers = [
-            stalls(&all, peer(1, 1), start),
-            stalls(&all, peer(1, 2), start),
+            admit_stalled(&limiter, peer(1, 1), start),
+            admit_stalled(&limiter, peer(1, 2), start),
         ];
-        let node = all.admit(peer(2, 1), true, start);
-        assert_eq!(ended(&node), Some(peer(1, 1)));
-        let other = all.admit(peer(2, 2), true, start);
-        assert_eq!(ended(&other), Some(peer(1, 2)));
+        let node = limiter.admit(peer(2, 1), true, start);
+        assert_eq!(evicted_address(&node), Some(peer(1, 1)));
+        let other = limiter.admit(peer(2, 2), true, start);
+        assert_eq!(evicted_address(&other), Some(peer(1, 2)));
         let late = start + SLOT_TIME_MIN * 2;
         assert!(matches!(
-            all.admit(peer(1, 3), false, late),
+            limiter.admit(peer(1, 3), false, late),
             Admission::Full
         ));
     }
 
     #[tokio::test]
-    async fn an_authenticated_peer_keeps_its_place() {
-        let all = HandshakeLimiter::new(1);
+    async fn authenticated_peer_keeps_its_slot() {
+        let limiter = HandshakeLimiter::new(1);
         let start = Instant::now();
-        let Admission::Admitted(slot) = stalls(&all, peer(1, 1), start) else {
+        let Admission::Admitted(slot) = admit_stalled(&limiter, peer(1, 1), start) else {
             panic!("there is a place");
         };
-        slot.keep();
+        slot.mark_authenticated();
         let late = start + SLOT_TIME_MIN * 2;
         assert!(matches!(
-            all.admit(peer(1, 2), false, late),
+            limiter.admit(peer(1, 2), false, late),
             Admission::Full
         ));
     }
@@ -326,16 +325,22 @@ mod tests {
             .map(|port| peer(1, port))
             .collect();
         for address in &all {
-            nodes.dialled(*address);
+            nodes.record_dial(*address);
         }
         assert!(!nodes.contains(all[0]) && all[1..].iter().all(|node| nodes.contains(*node)));
     }
 
     #[test]
     fn an_ipv6_network_counts_as_one_address() {
-        let of = |text: &str| network(text.parse().unwrap());
-        assert_eq!(of("[2001:db8::1]:7"), of("[2001:db8::ffff:2]:8"));
-        assert_ne!(of("[2001:db8::1]:7"), of("[2001:db8:0:1::1]:7"));
-        assert_ne!(of("10.0.0.1:7"), of("10.0.0.2:7"));
+        let network_of = |text: &str| network(text.parse().unwrap());
+        assert_eq!(
+            network_of("[2001:db8::1]:7"),
+            network_of("[2001:db8::ffff:2]:8")
+        );
+        assert_ne!(
+            network_of("[2001:db8::1]:7"),
+            network_of("[2001:db8:0:1::1]:7")
+        );
+        assert_ne!(network_of("10.0.0.1:7"), network_of("10.0.0.2:7"));
     }
 }

@@ -1,4 +1,4 @@
-//! Identities: which party of which cluster a certificate belongs to.
+//! Identities: the cluster, and the node or client, that a certificate belongs to.
 //!
 //! An identity is stored as a DNS name among the certificate's subject alternative names, because
 //! every TLS library can check those:
@@ -9,9 +9,9 @@
 //!   c-importer.e2.0123456789abcdef0123456789abcdef.quorate       its generation 2
 //! ```
 //!
-//! The format is strict: lower case, with all digits, and nothing before or after. A certificate
-//! without such a name identifies no party. One with two names would let its holder choose. Both
-//! are rejected.
+//! The format is strict: lower case, zero-padded, and with nothing before or after. A certificate
+//! without such a name identifies nobody, and one with two names would let its holder choose, so
+//! both are rejected.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,14 +19,14 @@ use std::str::FromStr;
 use rustls_pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-/// The last label of every name. It marks a name as one of Quorate.
+/// The last label of every name, which marks it as a Quorate name.
 const SUFFIX: &str = ".quorate";
 
 /// Maximum length of a client name in bytes. With the prefix `c-` it stays below the 63 bytes of a
 /// DNS label.
 pub const CLIENT_NAME_MAX: usize = 40;
 
-/// A party in a cluster.
+/// A node or client of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Identity {
     /// A node, by its id in the layout.
@@ -45,15 +45,15 @@ impl fmt::Display for Identity {
     }
 }
 
-/// The full name in a certificate: the cluster, and the party in it.
+/// The full name in a certificate: the cluster, and the identity within it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PeerName {
     /// The id of the cluster, chosen at random when the cluster was created.
     pub cluster: u128,
-    /// The party within that cluster.
+    /// The node or client within that cluster.
     pub identity: Identity,
-    /// The certificate generation. A renewal keeps it, and a party that enrolls again
-    /// after a revocation gets a higher one. The DNS name omits 0.
+    /// The certificate generation. Renewal preserves it, while re-enrolling after a revocation
+    /// increases it. The DNS name omits generation 0.
     pub generation: u64,
 }
 
@@ -107,8 +107,8 @@ impl PeerName {
         }
     }
 
-    /// Reads the one identity from a certificate. This does not verify the certificate. The TLS
-    /// handshake does that.
+    /// Extracts the single Quorate name from a certificate. It does not verify the certificate,
+    /// which the TLS handshake does.
     ///
     /// # Errors
     ///
@@ -117,10 +117,12 @@ impl PeerName {
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let parsed = EndEntityCert::try_from(certificate)
             .map_err(|error| IdentityError::Unreadable(error.to_string()))?;
-        let names = parsed.valid_dns_names();
         // The comparison ignores case, so that `.QUORATE` beside `.quorate` counts as a second
         // name.
-        let ours: Vec<&str> = names.filter(|dns| is_ours(dns)).collect();
+        let ours: Vec<&str> = parsed
+            .valid_dns_names()
+            .filter(|dns| is_quorate_name(dns))
+            .collect();
         match ours.as_slice() {
             [] => Err(IdentityError::NoName),
             [one] => one.parse(),
@@ -135,16 +137,16 @@ impl FromStr for PeerName {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(text.chars().take(128).collect());
         let name = text.strip_suffix(SUFFIX).ok_or_else(malformed)?;
-        let (who, cluster) = name.rsplit_once('.').ok_or_else(malformed)?;
-        let (who, generation) = match who.split_once(".e") {
+        let (subject, cluster) = name.rsplit_once('.').ok_or_else(malformed)?;
+        let (subject, generation) = match subject.split_once(".e") {
             Some((_, number)) if number.starts_with(['0', '+']) => return Err(malformed()),
-            Some((who, number)) => (who, number.parse::<u64>().map_err(|_| malformed())?),
-            None => (who, 0),
+            Some((subject, number)) => (subject, number.parse::<u64>().map_err(|_| malformed())?),
+            None => (subject, 0),
         };
-        let cluster = hex(cluster, 32).ok_or_else(malformed)?;
-        let identity = match who.split_once('-') {
+        let cluster = parse_hex(cluster, 32).ok_or_else(malformed)?;
+        let identity = match subject.split_once('-') {
             Some(("n", id)) => {
-                let id = hex(id, 16).ok_or_else(malformed)?;
+                let id = parse_hex(id, 16).ok_or_else(malformed)?;
                 Identity::Node(u64::try_from(id).expect("sixteen hex digits are 64 bits"))
             }
             Some(("c", name)) if is_client_name(name) => Identity::Client(name.to_owned()),
@@ -158,8 +160,9 @@ impl FromStr for PeerName {
     }
 }
 
-fn is_ours(dns: &str) -> bool {
-    let (dns, suffix) = (dns.as_bytes(), SUFFIX.as_bytes());
+fn is_quorate_name(dns: &str) -> bool {
+    let dns = dns.as_bytes();
+    let suffix = SUFFIX.as_bytes();
     dns.len() >= suffix.len() && dns[dns.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
 }
 
@@ -173,7 +176,7 @@ fn is_client_name(name: &str) -> bool {
 
 /// Parses exactly `digits` lower-case hex digits. `from_str_radix` alone would accept a sign and
 /// upper case.
-fn hex(text: &str, digits: usize) -> Option<u128> {
+fn parse_hex(text: &str, digits: usize) -> Option<u128> {
     let plain = text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     if text.len() != digits || !plain {
         return None;

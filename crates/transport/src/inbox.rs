@@ -15,15 +15,15 @@ use crate::budget::{Budget, BufferKind, Reservation, attach};
 use crate::connection::SharedConnection;
 use crate::frame::{self, FramingError, HEADER};
 
-/// The first allocation for a large frame. It doubles as bytes arrive. A peer that announces 9 MiB
-/// and sends nothing costs only this much.
+/// The initial buffer size for a large frame. It doubles as bytes arrive, so a peer that announces
+/// 9 MiB and sends nothing costs only this much.
 const FIRST: usize = 64 * 1024;
 
-/// How much memory a batch can take for each of its bytes. Each frame has a handle of 32 bytes, and
-/// a frame may have a single byte.
+/// The worst-case memory use per byte of a batch. Each frame needs a 32-byte handle, and may be
+/// only one byte long.
 const BATCH_MEMORY: u32 = 8;
 
-/// [`Budget::rejection`] gets this many bytes of a frame.
+/// The number of leading frame bytes passed to [`Budget::rejection`].
 const HEAD_BYTES: usize = 32;
 
 /// The frames of one stream (a large frame or a batch), and their share of the connection's budget.
@@ -59,16 +59,18 @@ pub(crate) async fn read(
     let mut readers = JoinSet::new();
     while let Ok(stream) = link.quic.accept_uni().await {
         while readers.try_join_next().is_some() {}
-        let (link, frames, budget) = (link.clone(), frames.clone(), budget.clone());
+        let link = link.clone();
+        let frames = frames.clone();
+        let budget = budget.clone();
         readers.spawn(async move {
             let read = match link.outbox.budget.get() {
-                Some(budget) => read_within(budget, &link, stream, max).await,
-                None => read_one(stream, max, budget, total).await,
+                Some(budget) => read_within_budget(budget, &link, stream, max).await,
+                None => read_stream(stream, max, budget, total).await,
             };
             match read {
                 // If this fails, the receiver was dropped, and the connection with it.
                 Ok(large) => drop(frames.send(large).await),
-                Err(ReceiveError::Violation(violation)) => link.violated(violation),
+                Err(ReceiveError::Violation(violation)) => link.close_for_violation(violation),
                 Err(ReceiveError::Lost | ReceiveError::Rejected) => {}
             }
         });
@@ -78,19 +80,19 @@ pub(crate) async fn read(
     while readers.join_next().await.is_some() {}
 }
 
-async fn read_one(
+async fn read_stream(
     mut stream: RecvStream,
     max: u32,
     budget: Arc<Semaphore>,
     total: u32,
 ) -> Result<FrameBatch, ReceiveError> {
-    let announced = read_number(&mut stream).await?;
+    let announced = read_u32(&mut stream).await?;
     if announced == 0 {
-        let length = read_number(&mut stream).await?;
-        let unpacked = read_number(&mut stream).await?;
+        let length = read_u32(&mut stream).await?;
+        let unpacked = read_u32(&mut stream).await?;
         let bytes = batch::check_lengths(length, unpacked).map_err(ReceiveError::Violation)?;
         let memory = length.max(unpacked) * BATCH_MEMORY;
-        let share = share(budget, memory.min(total)).await?;
+        let share = acquire_share(budget, memory.min(total)).await?;
         let body = read_body(stream, bytes, |_| {}).await?;
         let bodies = batch::unpack(body, unpacked, max).map_err(ReceiveError::Violation)?;
         return Ok(FrameBatch {
@@ -99,7 +101,7 @@ async fn read_one(
         });
     }
     let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
-    let share = share(budget, announced).await?;
+    let share = acquire_share(budget, announced).await?;
     let body = read_body(stream, length, |_| {}).await?;
     Ok(FrameBatch {
         bodies: vec![body.freeze()],
@@ -107,26 +109,28 @@ async fn read_one(
     })
 }
 
-/// Reads a large frame of a client. Clients send no batches.
+/// Reads a client's large frame within its [`Budget`]. Clients never send batches.
 ///
-/// A frame without room is rejected. If it waited, its bytes could fill the connection's window,
-/// and deadlock the frames that hold the memory.
-async fn read_within(
+/// A frame that exceeds the budget is rejected. If it waited instead, its bytes could fill the
+/// connection's window and deadlock the frames that hold the memory.
+async fn read_within_budget(
     budget: &Arc<dyn Budget>,
     link: &SharedConnection,
     mut stream: RecvStream,
     max: u32,
 ) -> Result<FrameBatch, ReceiveError> {
-    let announced = read_number(&mut stream).await?;
+    let announced = read_u32(&mut stream).await?;
     let length = frame::check_length(announced, max).map_err(ReceiveError::Violation)?;
-    // A tiny frame still takes a task.
+    // Charge a minimum, because even a tiny frame occupies a task.
     let reservation = Reservation::new(budget, BufferKind::Receive, length.max(FIRST));
     if reservation.is_none() {
         let mut head = [0; HEAD_BYTES];
         let has_head = stream.read_exact(&mut head).await.is_ok();
-        let response = budget.rejection(&head).filter(|_| has_head);
-        if response.is_none_or(|response| link.outbox.push(response).is_err()) {
-            link.close_for("client limit reached: request memory exhausted");
+        let response = budget.rejection(&head);
+        let is_answered =
+            has_head && response.is_some_and(|response| link.outbox.push(response).is_ok());
+        if !is_answered {
+            link.close_gracefully("client limit reached: request memory exhausted");
         }
         while let Ok(Some(_)) = stream.read_chunk(usize::MAX, true).await {}
         return Err(ReceiveError::Rejected);
@@ -134,7 +138,7 @@ async fn read_within(
     link.grant_credit(length);
     let (interval, min) = budget.min_rate();
     let received = AtomicUsize::new(0);
-    let count = |bytes: usize| {
+    let record_progress = |bytes: usize| {
         received.fetch_add(bytes, Ordering::Relaxed);
     };
     let too_slow = async {
@@ -147,9 +151,9 @@ async fn read_within(
     };
     let body = tokio::select! {
         biased;
-        body = read_body(stream, length, count) => body?,
+        body = read_body(stream, length, record_progress) => body?,
         () = too_slow => {
-            link.close_for(budget.report_too_slow());
+            link.close_gracefully(budget.report_too_slow());
             return Err(ReceiveError::Lost);
         }
     };
@@ -159,18 +163,27 @@ async fn read_within(
     })
 }
 
-async fn share(budget: Arc<Semaphore>, bytes: u32) -> Result<OwnedSemaphorePermit, ReceiveError> {
-    let share = budget.acquire_many_owned(bytes).await;
-    share.map_err(|_| ReceiveError::Lost)
+async fn acquire_share(
+    budget: Arc<Semaphore>,
+    bytes: u32,
+) -> Result<OwnedSemaphorePermit, ReceiveError> {
+    budget
+        .acquire_many_owned(bytes)
+        .await
+        .map_err(|_| ReceiveError::Lost)
 }
 
-async fn read_number(stream: &mut RecvStream) -> Result<u32, ReceiveError> {
+async fn read_u32(stream: &mut RecvStream) -> Result<u32, ReceiveError> {
     let mut number = [0; HEADER];
-    let read = stream.read_exact(&mut number).await;
-    read.map_err(|error| match error {
-        quinn::ReadExactError::FinishedEarly(_) => ReceiveError::Violation(FramingError::Truncated),
-        quinn::ReadExactError::ReadError(error) => failed(&error),
-    })?;
+    stream
+        .read_exact(&mut number)
+        .await
+        .map_err(|error| match error {
+            quinn::ReadExactError::FinishedEarly(_) => {
+                ReceiveError::Violation(FramingError::Truncated)
+            }
+            quinn::ReadExactError::ReadError(error) => classify_read_error(&error),
+        })?;
     Ok(u32::from_be_bytes(number))
 }
 
@@ -189,25 +202,26 @@ async fn read_body(
         match stream.read_buf(&mut (&mut body).limit(room)).await {
             Ok(0) => return Err(ReceiveError::Violation(FramingError::Truncated)),
             Ok(bytes) => on_read(bytes),
-            Err(error) => return Err(broken(&error)),
+            Err(error) => return Err(classify_io_error(&error)),
         }
     }
     match stream.read(&mut [0]).await {
         Ok(None) => Ok(body),
         Ok(Some(_)) => Err(ReceiveError::Violation(FramingError::Trailing)),
-        Err(error) => Err(failed(&error)),
+        Err(error) => Err(classify_read_error(&error)),
     }
 }
 
-fn failed(error: &quinn::ReadError) -> ReceiveError {
+fn classify_read_error(error: &quinn::ReadError) -> ReceiveError {
     match error {
         quinn::ReadError::Reset(_) => ReceiveError::Violation(FramingError::Truncated),
         _ => ReceiveError::Lost,
     }
 }
 
-/// The same for an error from `std::io`. quinn's stream reports a reset as `ConnectionReset`.
-fn broken(error: &std::io::Error) -> ReceiveError {
+/// Like [`classify_read_error`], for `std::io` errors. quinn reports a stream reset as
+/// `ConnectionReset`.
+fn classify_io_error(error: &std::io::Error) -> ReceiveError {
     match error.kind() {
         std::io::ErrorKind::ConnectionReset => ReceiveError::Violation(FramingError::Truncated),
         _ => ReceiveError::Lost,

@@ -4,7 +4,7 @@
 //! This crate transfers opaque frames between two authenticated parties. It does not interpret the
 //! frames. Their first bytes and the request ids belong to the protocol crate.
 //!
-//! # What a connection is
+//! # Connections
 //!
 //! ```text
 //!   dialler                                                     acceptor
@@ -24,8 +24,8 @@
 //! read. Small frames arrive in the order in which they were sent. A large frame may overtake other
 //! frames, and may be overtaken.
 //!
-//! Frames that are not urgent ([`Sender::send_background`]) go after all others. They are
-//! compressed, and several share a stream.
+//! Background frames ([`Sender::send_background`]) are sent after all others, in compressed batches
+//! that share a stream.
 //!
 //! # Authentication
 //!
@@ -37,8 +37,8 @@
 //!
 //! # Invariants
 //!
-//! - A peer cannot make this crate allocate memory by an announcement. The announced length is
-//!   checked first, and memory grows only with the bytes that arrive.
+//! - A peer cannot trigger an allocation merely by announcing a length. The length is checked
+//!   first, and memory grows only as bytes arrive.
 //! - A peer that breaks the rules loses its own connection and affects no others. It is logged at
 //!   most once a minute.
 //! - Every queue has a limit in bytes. [`Sender::send`] and [`Sender::send_background`] never wait.

@@ -13,7 +13,7 @@ const SUPPRESSED_FOR: Duration = Duration::from_secs(60);
 /// minute old. A flood of packets with forged addresses must fill neither the memory nor the log.
 const ADDRESSES_MAX: usize = 256;
 
-/// The subject of a message.
+/// The kind of log message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LogCategory {
     /// A handshake failed.
@@ -22,11 +22,11 @@ pub(crate) enum LogCategory {
     Violation,
 }
 
-/// The recent messages. All connections of an endpoint share them.
+/// The recently logged messages, shared by all connections of an endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
     recent: Mutex<HashMap<(IpAddr, LogCategory), ThrottleEntry>>,
-    /// If set, it receives all failed handshakes instead of the log.
+    /// If set, failed handshakes are passed to this callback instead of being logged.
     pub(crate) on_handshake_failure: OnceLock<fn(SocketAddr, &str)>,
 }
 
@@ -37,11 +37,12 @@ struct ThrottleEntry {
 }
 
 impl LogThrottle {
-    /// Whether to log a message. `Some(n)` if so, where `n` similar ones were suppressed since the
-    /// last one. The port is ignored, because a dialler uses a new one each time.
-    pub(crate) fn allows(&self, from: IpAddr, topic: LogCategory, now: Instant) -> Option<u64> {
+    /// Returns `Some(n)` if the message should be logged, where `n` is the number of similar
+    /// messages suppressed since the last one. The port is ignored, because a dialler uses a new
+    /// one each time.
+    pub(crate) fn allows(&self, from: IpAddr, category: LogCategory, now: Instant) -> Option<u64> {
         let mut recent = self.recent.lock().expect("no panic under this lock");
-        if let Some(last) = recent.get_mut(&(from, topic)) {
+        if let Some(last) = recent.get_mut(&(from, category)) {
             if now.duration_since(last.logged_at) < SUPPRESSED_FOR {
                 last.suppressed += 1;
                 return None;
@@ -56,7 +57,7 @@ impl LogThrottle {
             return None;
         }
         recent.insert(
-            (from, topic),
+            (from, category),
             ThrottleEntry {
                 logged_at: now,
                 suppressed: 0,

@@ -4,8 +4,8 @@
 //! Small frames are collected in one buffer. The writer passes the whole buffer to QUIC as one
 //! chunk. With 64 requests in flight, a round trip then costs 2 us of CPU, compared with 60 us one
 //! at a time. Large frames have a queue of their own. Each is sent on its own stream with a lower
-//! priority, and only some are in flight at once. Frames that are not urgent also have queues of
-//! their own: see `background`.
+//! priority, and only some are in flight at once. Background frames have separate queues too: see
+//! `background`.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -30,10 +30,11 @@ const LARGE_PRIORITY: i32 = 0;
 /// byte.
 const PIECE: usize = 256 * 1024;
 
-/// The memory of a frame in a [`Budget`] besides its bytes: handles, and QUIC's bookkeeping.
+/// The per-frame overhead charged to a [`Budget`], for handles and QUIC's bookkeeping.
 const FRAME_OVERHEAD: usize = 128;
 
-/// With a budget, a larger buffer is not reused, because nothing accounts for an empty buffer.
+/// With a [`Budget`], buffers above this size are not reused, because an empty buffer's capacity is
+/// not charged to it.
 const REUSED_BYTES_MAX: usize = 32 * 1024;
 
 /// Why a frame was not queued. No part of it was sent.
@@ -45,7 +46,7 @@ pub enum SendError {
         /// Queued bytes, without this frame.
         queued: usize,
         /// The limit: [`TransportSettings::max_queued`], or [`TransportSettings::max_background`]
-        /// for a frame that is not urgent. Equal to `queued` if the [`Budget`] has no room.
+        /// for a background frame. Equal to `queued` if the [`Budget`] is exhausted.
         max: usize,
     },
     /// The connection has ended, or [`finish`](crate::Sender::finish) was called.
@@ -82,15 +83,15 @@ struct Queue {
     waiting: usize,
     /// An estimate of the bytes that QUIC has not sent yet.
     unsent: usize,
-    /// The bytes of all sent UDP packets at the last estimate.
+    /// The connection's total UDP bytes sent when `unsent` was last updated.
     sent_bytes: u64,
 }
 
 /// The queue of one connection.
 pub(crate) struct Outbox {
     queue: Mutex<Queue>,
-    /// Each has one waiter, its writer. `notify_one` keeps a permit while the writer is busy, so no
-    /// wake-up is lost.
+    /// Each `Notify` has a single waiter, its writer. `notify_one` stores a permit while the writer
+    /// is busy, so no wake-up is lost.
     small_ready: Notify,
     large_ready: Notify,
     low: BackgroundQueue,
@@ -128,7 +129,7 @@ impl Outbox {
         self.queue.lock().expect("no panic under this lock")
     }
 
-    /// The queue of frames with this priority that are not urgent.
+    /// Returns the background queue for this priority.
     pub(crate) fn background(&self, priority: Priority) -> &BackgroundQueue {
         match priority {
             Priority::Low => &self.low,
@@ -136,7 +137,7 @@ impl Outbox {
         }
     }
 
-    /// Queues a frame that is not urgent.
+    /// Queues a background frame.
     pub(crate) fn push_background(&self, body: Bytes, priority: Priority) -> Result<(), SendError> {
         self.check(&body)?;
         self.background(priority).push(body)
@@ -186,7 +187,8 @@ impl Outbox {
                     .or_else(|| Reservation::new(budget, BufferKind::Send, bytes));
                 Some(reserved.ok_or(backlogged(queued))?)
             }
-            // A low limit must not reject the largest frames for ever.
+            // Count at most half the limit, so that a low limit does not reject the largest frames
+            // forever.
             None if queued + cost.min(self.max_queued.div_ceil(2)) > self.max_queued => {
                 return Err(backlogged(self.max_queued));
             }
@@ -220,7 +222,8 @@ impl Outbox {
         self.queue().waiting
     }
 
-    /// Bytes that have not left. `sent_bytes` counts all UDP packets of the connection.
+    /// Estimates the bytes that have not been transmitted yet. `sent_bytes` returns the
+    /// connection's total UDP bytes sent.
     pub(crate) fn unsent(&self, sent_bytes: impl FnOnce() -> u64) -> usize {
         let mut queue = self.queue();
         if queue.unsent > 0 {
@@ -231,7 +234,7 @@ impl Outbox {
         queue.waiting.max(queue.unsent)
     }
 
-    /// Accepts no new frames. The writers send what is queued, and then end.
+    /// Stops accepting frames. The writers drain the queues and then exit.
     pub(crate) fn finish(&self) {
         let mut queue = self.queue();
         if queue.phase == Phase::Open {
@@ -240,10 +243,10 @@ impl Outbox {
         drop(queue);
         self.low.end(Phase::Finishing);
         self.lowest.end(Phase::Finishing);
-        self.wake();
+        self.wake_writers();
     }
 
-    /// Accepts no new frames, and drops what is queued.
+    /// Stops accepting frames, and discards those that are queued.
     pub(crate) fn close(&self) {
         let mut queue = self.queue();
         queue.phase = Phase::Closed;
@@ -253,15 +256,16 @@ impl Outbox {
         drop(queue);
         self.low.end(Phase::Closed);
         self.lowest.end(Phase::Closed);
-        self.wake();
+        self.wake_writers();
     }
 
-    fn wake(&self) {
+    fn wake_writers(&self) {
         self.small_ready.notify_one();
         self.large_ready.notify_one();
     }
 
-    fn sent(&self, bytes: usize) {
+    /// Records that QUIC has accepted this many queued bytes.
+    fn on_accepted_by_quic(&self, bytes: usize) {
         let mut queue = self.queue();
         queue.waiting -= bytes;
     }
@@ -329,7 +333,7 @@ async fn write_small(link: &Arc<SharedConnection>, mut stream: SendStream) {
             if stream.write_chunk(piece).await.is_err() {
                 return;
             }
-            link.outbox.sent(length);
+            link.outbox.on_accepted_by_quic(length);
         }
     }
     if stream.finish().is_ok() {
@@ -339,7 +343,7 @@ async fn write_small(link: &Arc<SharedConnection>, mut stream: SendStream) {
 
 async fn write_large(link: &Arc<SharedConnection>, in_flight: u32) {
     let budget = Arc::new(Semaphore::new(in_flight as usize));
-    let mut under_way = JoinSet::new();
+    let mut writers = JoinSet::new();
     while let Some(frame) = link.outbox.take_large().await {
         let cost = u32::try_from(frame.len())
             .unwrap_or(u32::MAX)
@@ -352,15 +356,15 @@ async fn write_large(link: &Arc<SharedConnection>, in_flight: u32) {
         let Ok(stream) = link.quic.open_uni().await else {
             return;
         };
-        while under_way.try_join_next().is_some() {}
-        under_way.spawn(write_one(link.clone(), stream, frame, permit));
+        while writers.try_join_next().is_some() {}
+        writers.spawn(write_large_frame(link.clone(), stream, frame, permit));
     }
-    while under_way.join_next().await.is_some() {}
+    while writers.join_next().await.is_some() {}
 }
 
-/// Writes one large frame. It holds the permit until the peer has acknowledged the last byte. Until
-/// then, the frame takes room in the window, which the small frames need too.
-async fn write_one(
+/// Writes one large frame. The permit is held until the peer has acknowledged the last byte,
+/// because until then the frame occupies the window that it shares with small frames.
+async fn write_large_frame(
     link: Arc<SharedConnection>,
     mut stream: SendStream,
     body: Bytes,
@@ -371,7 +375,7 @@ async fn write_one(
     let header = Bytes::copy_from_slice(&length.to_be_bytes());
     let _ = stream.set_priority(LARGE_PRIORITY);
     let written = stream.write_all_chunks(&mut [header, body]).await;
-    link.outbox.sent(cost);
+    link.outbox.on_accepted_by_quic(cost);
     if written.is_ok() && stream.finish().is_ok() {
         let _ = stream.stopped().await;
     }
@@ -382,7 +386,7 @@ async fn write_one(
 mod tests {
     use super::*;
 
-    /// The free bytes.
+    /// A budget that tracks only the number of free bytes.
     struct FixedBudget(Mutex<usize>);
 
     impl Budget for FixedBudget {
@@ -411,7 +415,8 @@ mod tests {
         let budget = Arc::new(FixedBudget(Mutex::new(10_000)));
         let outbox = Outbox::new(100, 100, 1_000);
         assert!(outbox.budget.set(budget.clone()).is_ok());
-        let (reserved, body) = (outbox.reserve(1_000), Bytes::from(vec![7; 900]));
+        let reserved = outbox.reserve(1_000);
+        let body = Bytes::from(vec![7; 900]);
         while outbox.push(body.clone()).is_ok() {}
         assert!(outbox.reserve(1_000).is_none());
         assert_eq!(outbox.push_reserved(body, reserved), Ok(()));
@@ -432,7 +437,7 @@ mod tests {
                 max: 100
             })
         );
-        outbox.sent(50);
+        outbox.on_accepted_by_quic(50);
         assert_eq!(outbox.push(body), Ok(()));
     }
 
@@ -440,7 +445,7 @@ mod tests {
     fn bytes_count_as_unsent_until_quic_has_sent_them() {
         let outbox = Outbox::new(100, 100, 1_000);
         assert_eq!(outbox.push(Bytes::from(vec![7; 46])), Ok(()));
-        outbox.sent(50);
+        outbox.on_accepted_by_quic(50);
         assert_eq!([0, 20, 90].map(|sent| outbox.unsent(|| sent)), [50, 30, 0]);
     }
 

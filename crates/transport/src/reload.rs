@@ -1,4 +1,4 @@
-//! Hot reloading of certificate files, and the end of connections whose CA was removed.
+//! Hot reloading of certificate files, and closing of connections whose CA was removed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::tls::{self, Credentials, CredentialsError, PemText};
 /// The CA certificates, the certificate and the key.
 type PemContents = [PemText; 3];
 
-/// Polls the certificate files of an endpoint. Unusable files change nothing.
+/// Polls an endpoint's certificate files for changes. Unusable files are ignored.
 pub struct Reloader {
     read: Arc<dyn Fn() -> Result<PemContents, CredentialsError> + Send + Sync>,
     /// The result of the previous read.
@@ -75,23 +75,28 @@ impl Reloader {
         });
     }
 
+    /// Re-reads the files, and returns whether the result differs from the previous read.
     async fn has_changed(&mut self) -> bool {
         let read = self.read.clone();
-        let found = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string()));
-        let found = found.await.ok();
+        let found = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string()))
+            .await
+            .ok();
         let has_changed = found != self.seen;
         if has_changed {
-            (self.seen, self.is_loaded) = (found, None);
+            self.seen = found;
+            self.is_loaded = None;
         }
         has_changed
     }
 
-    /// A failure is retried, because the certificate may not have been valid yet.
+    /// Applies the contents last read to the endpoint. A failure is retried on the next call,
+    /// because the certificate may not have been valid yet.
     fn load(&mut self, endpoint: &Endpoint) -> Option<Credentials> {
         if self.is_loaded == Some(true) {
             return None;
         }
-        let (identity, before) = (endpoint.identity(), endpoint.credentials());
+        let identity = endpoint.identity();
+        let before = endpoint.credentials();
         let loaded = self.seen.clone()?.and_then(|[ca, certificate, key]| {
             let new = Credentials::new(&ca, &certificate, &key).map_err(|e| e.to_string())?;
             endpoint.renew(&new).map_err(|error| error.to_string())?;
@@ -117,8 +122,8 @@ impl fmt::Debug for Reloader {
 /// The CAs that an endpoint trusts.
 pub(crate) struct TrustedRoots {
     current: watch::Sender<Arc<RootCertStore>>,
-    /// It never marks a change as seen. So its clones also report a change that happened during
-    /// the handshake of their connection.
+    /// This receiver never marks a change as seen, so its clones also report changes that happened
+    /// during their connection's handshake.
     changes: watch::Receiver<Arc<RootCertStore>>,
 }
 
@@ -136,10 +141,10 @@ impl TrustedRoots {
         }
     }
 
-    /// Closes this new connection as soon as the CA of its peer is no longer trusted.
-    pub(crate) fn enforce(&self, sender: Sender) {
+    /// Spawns a task that closes this new connection as soon as its peer's CA is no longer trusted.
+    pub(crate) fn close_when_untrusted(&self, sender: Sender) {
         let mut changes = self.changes.clone();
-        // Connections outlive the certificates of their handshakes, so expiry does not count.
+        // Connections may outlive their certificates, so validate as of the time of opening.
         let opened_at = SystemTime::now();
         tokio::spawn(async move {
             loop {

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 /// Why an address could not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// It is not of the form `host:port`.
+    /// The address is not of the form `host:port`.
     #[error(
         "invalid address \"{0}\": expected host:port, such as 10.0.0.1:7401, [::1]:7401 or \
          db1.example.org:7401"
@@ -84,7 +84,7 @@ pub fn check_reachable(address: &str) -> Result<(), ResolveError> {
 
 /// Resolves `host:port` to all its addresses, at least one, in the resolver's order and without
 /// duplicates. The host is a name, an IPv4 address, or an IPv6 address in brackets. An IP address
-/// is returned without asking the resolver.
+/// is returned without a DNS lookup.
 ///
 /// # Errors
 ///

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use crate::connection::{Sender, code};
 use crate::identity::{Identity, PeerName};
 
-/// How long a revoked node counts as connecting after its last attempt. It dials about once per
-/// second, but may queue behind dials of unreachable nodes.
+/// How long a revoked node is reported as trying to connect after its last attempt. It dials about
+/// once per second, but its dials may queue behind those to unreachable nodes.
 const ATTEMPT_RETENTION: Duration = Duration::from_secs(15);
 
 impl PeerName {
@@ -21,16 +21,15 @@ impl PeerName {
     #[must_use]
     pub fn is_revoked(&self, revocations: &Revocations) -> bool {
         match &self.identity {
-            Identity::Node(id) => {
-                let mut nodes = revocations.nodes();
-                nodes.any(|(node, valid)| node.0 == *id && self.generation < valid)
-            }
+            Identity::Node(id) => revocations
+                .nodes()
+                .any(|(node, valid)| node.0 == *id && self.generation < valid),
             Identity::Client(name) => self.generation < revocations.client(name),
         }
     }
 }
 
-/// All that a revoked party learns.
+/// Builds the close message for a revoked peer, which is the only information that it receives.
 pub(crate) fn reason(revoked: &Identity) -> String {
     match revoked {
         Identity::Node(id) => format!(
@@ -59,7 +58,7 @@ impl LocalRevocationStatus {
     }
 }
 
-/// The revocations that an endpoint knows. Clones share them.
+/// An endpoint's revocation state, shared between clones.
 #[derive(Clone)]
 pub(crate) struct RevocationChecker {
     revocations: watch::Sender<Arc<Revocations>>,
@@ -99,7 +98,7 @@ impl RevocationChecker {
     }
 
     /// Closes an established connection as soon as its peer is revoked.
-    pub(crate) fn guard(&self, sender: Sender) {
+    pub(crate) fn close_when_revoked(&self, sender: Sender) {
         let mut revocations = self.revocations.subscribe();
         tokio::spawn(async move {
             let peer = sender.peer_name();
@@ -138,8 +137,8 @@ impl RevocationChecker {
     }
 
     /// Records that a node has accepted this endpoint. That proves nothing, because the node may
-    /// have lost its revocation list. Only clients, which use notices for error messages alone,
-    /// forget them.
+    /// have lost its revocation list, so nodes keep their notices. Clients, which only use notices
+    /// for error messages, clear them.
     pub(crate) fn on_accepted(&self, own: &Identity) {
         if matches!(own, Identity::Client(_)) {
             self.own_status().notices.clear();
@@ -191,7 +190,7 @@ impl RevocationChecker {
 mod tests {
     use super::*;
 
-    fn own(generation: u64) -> PeerName {
+    fn local_name(generation: u64) -> PeerName {
         PeerName {
             cluster: 1,
             identity: Identity::Node(1),
@@ -215,21 +214,21 @@ mod tests {
 
     #[test]
     fn rejection_counts_while_any_sender_is_a_member() {
-        assert!(!rejected_by(&[9]).is_revoked(&own(5)));
+        assert!(!rejected_by(&[9]).is_revoked(&local_name(5)));
         let checker = rejected_by(&[2, 3]);
         checker.set_members([1, 2].into());
-        assert!(checker.is_revoked(&own(5)));
+        assert!(checker.is_revoked(&local_name(5)));
         checker.set_members([1].into());
-        assert!(!checker.is_revoked(&own(5)));
+        assert!(!checker.is_revoked(&local_name(5)));
     }
 
     #[test]
     fn rejection_lasts_until_a_newer_generation() {
         let checker = rejected_by(&[2]);
         checker.on_accepted(&Identity::Node(1));
-        assert!(checker.is_revoked(&own(4)));
-        assert!(checker.is_revoked(&own(5)));
-        assert!(!checker.is_revoked(&own(6)));
+        assert!(checker.is_revoked(&local_name(4)));
+        assert!(checker.is_revoked(&local_name(5)));
+        assert!(!checker.is_revoked(&local_name(6)));
         assert!(checker.revocations().is_empty());
     }
 

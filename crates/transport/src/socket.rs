@@ -6,7 +6,8 @@ use std::sync::Once;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Binds a non-blocking UDP socket. Its buffers have this size if the kernel allows it.
+/// Binds a non-blocking UDP socket with send and receive buffers of `buffer` bytes, if the kernel
+/// allows it.
 pub(crate) fn bind(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
@@ -16,7 +17,8 @@ pub(crate) fn bind(addr: SocketAddr, buffer: usize) -> io::Result<UdpSocket> {
     // The buffer size affects only the speed, because QUIC retransmits lost packets.
     let _ = socket.set_recv_buffer_size(buffer);
     let _ = socket.set_send_buffer_size(buffer);
-    let (receive, send) = (socket.recv_buffer_size()?, socket.send_buffer_size()?);
+    let receive = socket.recv_buffer_size()?;
+    let send = socket.send_buffer_size()?;
     if receive.min(send) < buffer {
         static CLAMPED: Once = Once::new();
         CLAMPED.call_once(|| {

@@ -1,4 +1,4 @@
-//! Constants of the transport, each with the reason for its value.
+//! Transport settings, with the rationale for each default.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +46,9 @@ impl Timers {
 /// centre. For longer distances, see [`Timers::WAN`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransportSettings {
-    /// The newest level that this node knows. Default `None`, for a client. The handshake finds the
-    /// level that both sides know, see [`Sender::feature_level`](crate::Sender::feature_level).
+    /// The highest feature level that this node supports. Default `None`, for a client. The
+    /// handshake negotiates a common level: see
+    /// [`Sender::feature_level`](crate::Sender::feature_level).
     pub feature_level: Option<u32>,
     /// The assumed round-trip time until one was measured. Default 8 ms. QUIC's own default of 333
     /// ms is meant for the internet: a lost handshake packet would then delay a LAN connection by a
@@ -58,9 +59,9 @@ pub struct TransportSettings {
     /// `max_idle`.
     pub keep_alive: Duration,
     /// How long a peer may be silent before its connection counts as lost. Default 800 ms. quinn
-    /// restarts this timer at the first ping into the silence, so a dead peer is noticed after
-    /// `max_idle` to `max_idle + keep_alive`, and thus within a second. Shorter values drop peers
-    /// that only wait for a slow disk or scheduler. The smaller value of both sides applies.
+    /// restarts this timer at the first unanswered ping, so a dead peer is noticed after `max_idle`
+    /// to `max_idle + keep_alive`, and thus within a second. Shorter values drop peers that are
+    /// merely waiting for a slow disk or scheduler. The smaller of the two sides' values applies.
     pub max_idle: Duration,
     /// For a caller that detects dead peers itself, with [`Sender::ping`](crate::Sender::ping): a
     /// long timeout that replaces `max_idle` on open connections. QUIC then pings only after a
@@ -71,10 +72,10 @@ pub struct TransportSettings {
     pub handshake_timeout: Duration,
     /// Maximum number of concurrent handshakes at an acceptor. Default 64. Each costs about half a
     /// millisecond of CPU for signatures and some tens of KiB, so this limits what unauthenticated
-    /// peers can cost. From half of it on, peers must first prove their address. When all places
-    /// are taken, a new peer takes the place of a stalled handshake, or is rejected as "busy". A
-    /// node that this endpoint dials itself is rejected only if all places belong to such nodes or
-    /// to authenticated peers.
+    /// peers can cost. Above half this number, peers must first validate their address. When all
+    /// slots are taken, a new peer evicts a stalled handshake, or is rejected as "busy". A node
+    /// that this endpoint dials itself is only rejected if all slots belong to such nodes or to
+    /// authenticated peers.
     pub max_handshakes: usize,
     /// The largest frame accepted from a peer, in bytes. Default 128 MiB. Records are sent whole. A
     /// put may add a sibling to a record of up to 32 MiB, and a few partitioned coordinators may
@@ -92,10 +93,9 @@ pub struct TransportSettings {
     /// memory. A frame of more than half of the limit is accepted while the queue is at most half
     /// full.
     pub max_queued: usize,
-    /// How many bytes of frames that are not urgent may be queued for one connection, for each
-    /// priority (see [`send_background`](crate::Sender::send_background)). Frames count until the
-    /// peer has acknowledged them. Default 16 MiB: a burst that a link of 10 MB/s carries in a
-    /// second or two.
+    /// How many bytes of background frames may be queued per connection and priority (see
+    /// [`send_background`](crate::Sender::send_background)). Frames count until the peer has
+    /// acknowledged them. Default 16 MiB: a burst that a 10 MB/s link carries in a second or two.
     pub max_background: usize,
     /// Maximum bytes of large frames that one connection holds, complete or partly received, before
     /// the application takes them. Default 64 MiB. Raised to `max_frame` if smaller.
@@ -150,7 +150,7 @@ pub(crate) enum Side {
 }
 
 impl TransportSettings {
-    pub(crate) fn transport(&self, side: Side) -> Arc<TransportConfig> {
+    pub(crate) fn quic_config(&self, side: Side) -> Arc<TransportConfig> {
         let (keep_alive, max_idle) = match self.idle_timeout {
             Some(timeout) => (timeout / 3, timeout),
             None => (self.keep_alive, self.max_idle),
@@ -175,13 +175,15 @@ impl TransportSettings {
             // One system call for up to 64 datagrams. Without it, most of the CPU time goes into
             // sending.
             .enable_segmentation_offload(true);
-        // quinn's other defaults stay. Fewer acknowledgements (`ack_frequency_config`, one for ten
+        // Keep quinn's other defaults. Fewer acknowledgements (`ack_frequency_config`, one per ten
         // packets) and jumbo datagrams (8,900 bytes) made no measurable difference on loopback.
         config
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
             .datagram_send_buffer_size(DATAGRAM_BUFFER);
-        // Flow-control credit cannot be taken back, so unknown peers start with little.
-        if let Some(bytes) = self.client_window.filter(|_| side == Side::Acceptor) {
+        // Flow-control credit cannot be revoked, so unknown peers start with a small window.
+        if let Some(bytes) = self.client_window
+            && side == Side::Acceptor
+        {
             config
                 .receive_window(window(bytes))
                 .max_concurrent_uni_streams(0u32.into());

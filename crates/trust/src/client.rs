@@ -15,8 +15,8 @@ use quorate_transport::{
 /// The response timeout. A node responds to `Install` only after writing to disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The validity of the certificate with which the owner of the CA's key connects to nodes. It is
-/// longer than any exchange with a node.
+/// The lifetime of the client certificate with which the CA key holder connects to nodes. It
+/// outlasts any exchange with a node.
 const OWN_VALIDITY: Duration = Duration::from_secs(3_600);
 
 /// Sends certificate requests to nodes. Each exchange uses a connection of its own.
@@ -59,18 +59,18 @@ impl CertificateClient {
         Self::new(&credentials).map_err(|error| error.to_string())
     }
 
-    /// Makes requests to revoked nodes fail.
+    /// Adds revocations, so that requests to revoked nodes fail.
     pub fn revoke(&self, revocations: &Revocations) {
         self.endpoint.revoke(revocations);
     }
 
-    /// Asks a node for the validity of its current certificate.
+    /// Fetches the validity period of a node's current certificate.
     ///
     /// # Errors
     /// A description of the error.
     pub async fn show(&self, node: &NodeSpec) -> Result<CertificateValidity, String> {
         let mut connection = self.connect(node).await?;
-        expect_times(connection.send_request(CertificateRequest::Show).await?)
+        expect_validity(connection.send_request(CertificateRequest::Show).await?)
     }
 
     /// Renews a node's certificate. The node creates a new key, this function signs a certificate
@@ -78,8 +78,8 @@ impl CertificateClient {
     /// node stay open.
     ///
     /// # Errors
-    /// A description of the error. The node keeps its previous certificate. Only if the connection
-    /// broke at the very end, it may already use the new one.
+    /// A description of the error. The node keeps its previous certificate, unless the connection
+    /// broke after it had installed the new one.
     pub async fn renew(
         &self,
         node: &NodeSpec,
@@ -89,13 +89,13 @@ impl CertificateClient {
         let mut connection = self.connect(node).await?;
         let request = match connection.send_request(CertificateRequest::Prepare).await? {
             CertificateResponse::Prepared(request) => request,
-            other => return Err(unexpected(other)),
+            other => return Err(error_message_for(other)),
         };
         let generation = connection.connection.sender().peer_name().generation;
         let signed = authority.sign(&request, &Identity::Node(node.id.0), generation, valid);
         let certificate = signed.map_err(|error| error.to_string())?;
         let install = CertificateRequest::Install(certificate);
-        expect_times(connection.send_request(install).await?)
+        expect_validity(connection.send_request(install).await?)
     }
 
     async fn connect(&self, node: &NodeSpec) -> Result<RequestConnection, String> {
@@ -108,7 +108,7 @@ impl CertificateClient {
         expected: ExpectedPeer,
     ) -> Result<RequestConnection, String> {
         let addresses = resolve(address).await.map_err(|error| error.to_string())?;
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in addresses {
             match self.endpoint.dial(address, expected).await {
                 Ok(connection) => {
@@ -117,10 +117,10 @@ impl CertificateClient {
                         last_id: 0,
                     });
                 }
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
@@ -143,12 +143,14 @@ impl RequestConnection {
             .map_err(|error| error.to_string())?;
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
-            let responded = tokio::time::timeout_at(deadline, self.connection.recv()).await;
-            let frames = responded
+            let received = tokio::time::timeout_at(deadline, self.connection.recv()).await;
+            let frames = received
                 .map_err(|_| format!("request timed out after {TIMEOUT:?}"))?
                 .ok_or("connection closed without a response")?;
             match frames.iter().find_map(|f| CertificateMessage::decode(f)) {
-                Some(Ok(CertificateMessage::Response(of, response))) if of == id => {
+                Some(Ok(CertificateMessage::Response(response_id, response)))
+                    if response_id == id =>
+                {
                     return Ok(response);
                 }
                 Some(_) => return Err("unexpected response".to_owned()),
@@ -159,16 +161,16 @@ impl RequestConnection {
     }
 }
 
-fn expect_times(response: CertificateResponse) -> Result<CertificateValidity, String> {
+fn expect_validity(response: CertificateResponse) -> Result<CertificateValidity, String> {
     match response {
         CertificateResponse::Current(times) => Ok(times),
-        other => Err(unexpected(other)),
+        other => Err(error_message_for(other)),
     }
 }
 
-fn unexpected(response: CertificateResponse) -> String {
+fn error_message_for(response: CertificateResponse) -> String {
     match response {
-        CertificateResponse::Rejected(why) => why,
+        CertificateResponse::Rejected(reason) => reason,
         _ => "unexpected response".to_owned(),
     }
 }

@@ -43,9 +43,9 @@ impl CertificatePaths {
         self.certificate.with_extension("csr")
     }
 
-    /// Replaces the key and the certificate. `name` is that of the old certificate, so that its
-    /// revocation covers the new one. For an external CA, this adds a key to the key file, and
-    /// writes a [signing request](Files::request).
+    /// Replaces the key and the certificate. `name` must be that of the old certificate, so that
+    /// revoking it also covers the new one. For an external CA, this instead adds a key to the key
+    /// file and writes a [signing request](CertificatePaths::request).
     ///
     /// # Errors
     /// A description of the error. The certificate and the key on disk still match then.
@@ -57,14 +57,15 @@ impl CertificatePaths {
     ) -> Result<(), String> {
         let key = PendingKey::generate().map_err(|error| error.to_string())?;
         let written = if authority.is_external() {
-            let request = authority.external_request(&key, &name.identity, name.generation);
-            let request = request.map_err(|error| error.to_string())?;
+            let request = authority
+                .external_request(&key, &name.identity, name.generation)
+                .map_err(|error| error.to_string())?;
             self.add_key(&key.pem())
                 .and_then(|()| replace_file(&self.request(), request.as_bytes(), 0o644))
         } else {
             let signed = authority.sign(key.request(), &name.identity, name.generation, valid);
             let certificate = signed.map_err(|error| error.to_string())?;
-            self.with(&certificate, &key.pem())?;
+            self.credentials_with(&certificate, &key.pem())?;
             self.replace(&certificate, &key.pem())
         };
         written.map_err(|error| format!("failed to renew {}: {error}", self.certificate.display()))
@@ -90,7 +91,11 @@ impl CertificatePaths {
     }
 
     /// Combines the CA's certificates on disk with this certificate and key.
-    pub(crate) fn with(&self, certificate: &str, key: &str) -> Result<Credentials, String> {
+    pub(crate) fn credentials_with(
+        &self,
+        certificate: &str,
+        key: &str,
+    ) -> Result<Credentials, String> {
         let ca = PemText::read(&self.ca, "the CA certificate").map_err(|e| e.to_string())?;
         let certificate = PemText::new(certificate, "the new certificate");
         let key = PemText::new(key, "the private key");
@@ -106,7 +111,9 @@ impl CertificatePaths {
         // If two paths were the same file, one replacement would overwrite the other.
         let paths = [&self.ca, &self.certificate, &self.key].map(fs::canonicalize);
         let [ca, certificate_file, key_file] = paths;
-        let (ca, certificate_file, key_file) = (ca?, certificate_file?, key_file?);
+        let ca = ca?;
+        let certificate_file = certificate_file?;
+        let key_file = key_file?;
         if certificate_file == key_file || ca == certificate_file || ca == key_file {
             return Err(io::Error::other(
                 "CA certificate, node certificate and private key must be in separate files",
@@ -124,7 +131,7 @@ impl CertificatePaths {
 
     fn add_key(&self, key: &str) -> io::Result<()> {
         let old = fs::read_to_string(&self.key)?;
-        // The key is there already if an earlier attempt failed after this step.
+        // The key is already present if an earlier attempt failed after this step.
         if old.contains(key) {
             return Ok(());
         }
@@ -136,13 +143,13 @@ impl CertificatePaths {
 /// Replaces the contents of a file atomically and durably. Writes them to `PATH.new` first.
 ///
 /// # Errors
-/// If the operating system reports an error. The old contents may then still be there.
+/// If the operating system reports an error. The file may then still have its old contents.
 pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".new");
-    let draft = PathBuf::from(draft);
-    // Remove a draft that a crash left behind, because its mode may differ.
-    match fs::remove_file(&draft) {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    let temp_path = PathBuf::from(temp_path);
+    // Remove any temporary file left by a crash, because its mode may differ.
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
@@ -150,7 +157,7 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
         .write(true)
         .create_new(true)
         .mode(mode)
-        .open(&draft)?;
+        .open(&temp_path)?;
     // If root renews the files of a service, the service must still be able to read them.
     if file.metadata()?.uid() == 0
         && let Ok(old) = fs::metadata(path)
@@ -160,7 +167,7 @@ pub fn replace_file(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     }
     file.write_all(contents)?;
     file.sync_all()?;
-    fs::rename(&draft, path)?;
+    fs::rename(&temp_path, path)?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
@@ -176,29 +183,30 @@ mod tests {
     #[test]
     fn a_failed_replacement_keeps_the_old_pair() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path = |name: &str| dir.path().join(name);
         let authority = CertificateAuthority::create(7).unwrap();
-        fs::write(at("ca.pem"), authority.certificate_pem()).unwrap();
+        fs::write(path("ca.pem"), authority.certificate_pem()).unwrap();
         let issue = |days| authority.issue(&Identity::Node(1), days * DAY).unwrap();
-        let (old, new) = (issue(1), issue(2));
+        let old = issue(1);
+        let new = issue(2);
         let both = format!("{}{}", old.certificate_pem, old.key_pem);
-        fs::write(at("both.pem"), &both).unwrap();
+        fs::write(path("both.pem"), &both).unwrap();
         let mut files = CertificatePaths {
-            ca: at("ca.pem"),
-            certificate: at("both.pem"),
-            key: at("./both.pem"),
+            ca: path("ca.pem"),
+            certificate: path("both.pem"),
+            key: path("./both.pem"),
         };
         let rejected = files.replace(&new.certificate_pem, &new.key_pem);
         assert!(rejected.unwrap_err().to_string().contains("separate files"));
-        assert_eq!(fs::read_to_string(at("both.pem")).unwrap(), both);
+        assert_eq!(fs::read_to_string(path("both.pem")).unwrap(), both);
 
-        // The last line of the old key has no line end. If the new certificate cannot be written,
-        // the old pair must still match.
-        files.certificate = at("node.pem");
-        files.key = at("node.key");
+        // The old key has no trailing newline. If the new certificate cannot be written, the old
+        // pair must still match.
+        files.certificate = path("node.pem");
+        files.key = path("node.key");
         fs::write(&files.certificate, &old.certificate_pem).unwrap();
         fs::write(&files.key, old.key_pem.trim_end()).unwrap();
-        fs::create_dir(at("node.pem.new")).unwrap();
+        fs::create_dir(path("node.pem.new")).unwrap();
         assert!(files.replace(&new.certificate_pem, &new.key_pem).is_err());
         let before = files.load().unwrap().validity();
         fs::write(&files.certificate, &new.certificate_pem).unwrap();
@@ -208,11 +216,11 @@ mod tests {
     #[test]
     fn certificate_and_key_match_after_every_step() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path = |name: &str| dir.path().join(name);
         let files = CertificatePaths {
-            ca: at("ca.pem"),
-            certificate: at("node.pem"),
-            key: at("node.key"),
+            ca: path("ca.pem"),
+            certificate: path("node.pem"),
+            key: path("node.key"),
         };
         let authority = CertificateAuthority::create(7).unwrap();
         fs::write(&files.ca, authority.certificate_pem()).unwrap();
@@ -230,7 +238,7 @@ mod tests {
 
         // A complete replacement, starting from such a state.
         let last = authority.issue(&Identity::Node(1), 3 * DAY).unwrap();
-        fs::write(at("node.key.new"), "torn").unwrap();
+        fs::write(path("node.key.new"), "torn").unwrap();
         files.replace(&last.certificate_pem, &last.key_pem).unwrap();
         assert!(after.until < files.load().unwrap().validity().until);
         assert_eq!(fs::read_to_string(&files.key).unwrap(), last.key_pem);

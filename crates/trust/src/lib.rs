@@ -10,7 +10,7 @@
 //! | `manager` | manages a node's own certificate, and answers certificate requests |
 //! | `client` | sends certificate requests to nodes, and renews them with the CA's key |
 //! | `renewal` | renews the certificates of all other nodes, on a node that has the CA's key |
-//! | `files` | certificate and key on disk; they match at every moment of a replacement |
+//! | `files` | replaces the certificate and key on disk, so that they match at every step |
 //!
 //! *Invariant:* the private key of a renewed certificate never leaves its node.
 //!
@@ -39,15 +39,15 @@ pub use renewal::renew_all;
 pub fn times(credentials: &Credentials) -> CertificateValidity {
     let validity = credentials.validity();
     CertificateValidity {
-        since_s: seconds(validity.since),
-        until_s: seconds(validity.until),
-        renew_s: seconds(validity.renew_from()),
-        ca_until_s: credentials.ca_expiry().map_or(0, seconds),
+        since_s: unix_seconds(validity.since),
+        until_s: unix_seconds(validity.until),
+        renew_s: unix_seconds(validity.renew_from()),
+        ca_until_s: credentials.ca_expiry().map_or(0, unix_seconds),
     }
 }
 
 /// Converts a time to seconds since the Unix epoch.
-fn seconds(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
+fn unix_seconds(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
 }

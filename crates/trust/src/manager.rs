@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::files::CertificatePaths;
 use crate::renewal::RenewalSchedule;
-use crate::{seconds, times};
+use crate::{times, unix_seconds};
 
 /// The maximum number of waiting requests. Each creates a key or writes a few files, and
 /// simultaneous requests are rare.
@@ -30,7 +30,7 @@ enum Command {
     CheckFiles,
 }
 
-/// The handle with which the node talks to its certificate manager. Cheap to clone.
+/// A node's handle to its certificate manager. Cheap to clone.
 #[derive(Clone)]
 pub struct CertificateHandle {
     commands: mpsc::Sender<Command>,
@@ -38,14 +38,14 @@ pub struct CertificateHandle {
 }
 
 impl CertificateHandle {
-    /// Lets the certificate manager respond to a request that arrived on this connection.
+    /// Queues a request for the certificate manager, which responds on `reply_to`.
     pub fn submit(&self, id: RequestId, request: CertificateRequest, reply_to: &Sender) {
         let entry = begin_audit(&request, reply_to);
         if let Ok(permit) = self.commands.try_reserve() {
             permit.send(Command::Request(id, request, reply_to.clone(), entry));
         } else {
-            let why = "too many pending certificate requests; retry later";
-            let rejected = CertificateResponse::Rejected(why.to_owned());
+            let reason = "too many pending certificate requests; retry later";
+            let rejected = CertificateResponse::Rejected(reason.to_owned());
             respond(reply_to, id, rejected, entry);
         }
     }
@@ -77,11 +77,11 @@ fn begin_audit(request: &CertificateRequest, from: &Sender) -> Option<Entry> {
     Some(Actor::quic(&name, from.remote_address()).begin_action(action))
 }
 
-/// Logs the outcome, and sends the response. The client may be gone.
+/// Logs the outcome and sends the response, unless the client has disconnected.
 fn respond(reply_to: &Sender, id: RequestId, response: CertificateResponse, entry: Option<Entry>) {
     if let Some(entry) = entry {
         entry.finish_action(match &response {
-            CertificateResponse::Rejected(why) => Some(why),
+            CertificateResponse::Rejected(reason) => Some(reason),
             _ => None,
         });
     }
@@ -98,8 +98,8 @@ pub struct CertificateManager {
     endpoint: Endpoint,
     /// The CA's directory, if this node has the key.
     ca_dir: Option<PathBuf>,
-    /// The key that waits for its certificate. There is only one, so two simultaneous renewals sign
-    /// the same key.
+    /// The key that is awaiting its certificate. There is only one, so concurrent renewals sign the
+    /// same key.
     pending_key: Option<PendingKey>,
     reloader: Reloader,
     /// The certificate for which a renewal reminder was already logged.
@@ -141,9 +141,10 @@ impl CertificateManager {
         (manager, handle)
     }
 
-    /// Runs until the last [`CertificateHandle`] is gone.
+    /// Runs until the last [`CertificateHandle`] is dropped.
     pub async fn run(mut self) {
-        // After a reopening of the database, the endpoint has the credentials of the first start.
+        // After the database is reopened, the endpoint still has the credentials from the first
+        // start.
         self.reload().await;
         let mut checks = interval(Reloader::INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,8 +155,8 @@ impl CertificateManager {
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(Command::Request(id, request, reply_to, entry)) => {
-                        let responded = self.respond(request).await;
-                        respond(&reply_to, id, responded, entry);
+                        let response = self.respond(request).await;
+                        respond(&reply_to, id, response, entry);
                     }
                     Some(Command::CheckFiles) => self.reload().await,
                     None => return,
@@ -167,14 +168,14 @@ impl CertificateManager {
                         tracing::warn!(node = self.node, why, "failed to renew local node \
                             certificate; retrying");
                     }
-                    earliest = Instant::now() + schedule.after(renewed.is_ok());
+                    earliest = Instant::now() + schedule.record_attempt(renewed.is_ok());
                 }
             }
         }
     }
 
     async fn respond(&mut self, request: CertificateRequest) -> CertificateResponse {
-        let responded = match request {
+        let result = match request {
             CertificateRequest::Show => Ok(CertificateResponse::Current(*self.times.borrow())),
             CertificateRequest::Prepare => self.prepare().map(CertificateResponse::Prepared),
             CertificateRequest::Install(certificate) => self
@@ -182,13 +183,13 @@ impl CertificateManager {
                 .await
                 .map(|()| CertificateResponse::Current(*self.times.borrow())),
         };
-        responded.unwrap_or_else(CertificateResponse::Rejected)
+        result.unwrap_or_else(CertificateResponse::Rejected)
     }
 
-    /// Returns the signing request for the next key.
+    /// Returns the signing request for the pending key, generating that key if necessary.
     fn prepare(&mut self) -> Result<Bytes, String> {
         if self.pending_key.is_none() {
-            self.pending_key = Some(PendingKey::generate().map_err(message)?);
+            self.pending_key = Some(PendingKey::generate().map_err(error_to_string)?);
         }
         let next = self
             .pending_key
@@ -197,17 +198,17 @@ impl CertificateManager {
         Ok(Bytes::copy_from_slice(next.request()))
     }
 
-    /// Installs a certificate for the next key. It is written to disk first, so that a crash does
-    /// not lose it.
+    /// Installs a certificate for the pending key. It is written to disk first, so that a crash
+    /// does not lose it.
     async fn install(&mut self, certificate: String) -> Result<(), String> {
         let files = self.files.clone();
         let Some(next) = &self.pending_key else {
             // Another renewal may have installed a certificate for the same key already.
-            let is_done = move || {
+            let verified = run_blocking(move || {
                 let key = files.key()?;
-                files.with(&certificate, &key).map(drop)
-            };
-            return run_blocking(is_done).await.map_err(|_| {
+                files.credentials_with(&certificate, &key).map(drop)
+            });
+            return verified.await.map_err(|_| {
                 "certificate does not match the pending private key; generate and sign a new \
                  signing request for this node"
                     .to_owned()
@@ -216,7 +217,7 @@ impl CertificateManager {
         let key = next.pem();
         let own = self.endpoint.credentials().name().clone();
         let installed = run_blocking(move || {
-            let credentials = files.with(&certificate, &key)?;
+            let credentials = files.credentials_with(&certificate, &key)?;
             if *credentials.name() != own {
                 let name = credentials.name();
                 return Err(format!(
@@ -230,17 +231,17 @@ impl CertificateManager {
         });
         let credentials = installed.await?;
         self.pending_key = None;
-        self.endpoint.renew(&credentials).map_err(message)?;
-        self.publish(&credentials);
+        self.endpoint.renew(&credentials).map_err(error_to_string)?;
+        self.publish_validity(&credentials);
         Ok(())
     }
 
-    fn publish(&self, credentials: &Credentials) {
+    fn publish_validity(&self, credentials: &Credentials) {
         let times = times(credentials);
         let previous = self.times.send_replace(times);
         // A new CA file may change only the CA's expiry.
         if previous.since_s != times.since_s || previous.until_s != times.until_s {
-            let until = times.until_text();
+            let until = times.format_expiry();
             tracing::info!(
                 target: audit::TARGET,
                 node = self.node,
@@ -258,29 +259,29 @@ impl CertificateManager {
         let own = Identity::Node(self.id.0);
         let generation = self.endpoint.credentials().name().generation;
         let signed = authority.sign(&request, &own, generation, authority.lifetime());
-        self.install(signed.map_err(message)?).await
+        self.install(signed.map_err(error_to_string)?).await
     }
 
     async fn reload(&mut self) {
         if let Some(credentials) = self.reloader.reload(&self.endpoint).await {
-            self.publish(&credentials);
+            self.publish_validity(&credentials);
         }
     }
 
     /// Loads replaced files, and logs a reminder if the certificate is due.
     async fn check_files(&mut self) {
         if let Some(credentials) = self.reloader.poll(&self.endpoint).await {
-            self.publish(&credentials);
+            self.publish_validity(&credentials);
         }
         let own = *self.times.borrow();
-        if own.is_due(seconds(SystemTime::now()))
+        if own.is_due(unix_seconds(SystemTime::now()))
             && self.reminded_for != own
             && self.ca_dir.is_none()
         {
             self.reminded_for = own;
             tracing::warn!(
                 node = self.node,
-                until = own.until_text(),
+                until = own.format_expiry(),
                 "node certificate is due for renewal; run `quorate certificates renew` on the \
                  machine with the CA key"
             );
@@ -288,12 +289,12 @@ impl CertificateManager {
     }
 }
 
-/// Each renewal reads the CA again, because it may have been rotated.
+/// Loads the CA. Every renewal reloads it, because it may have been rotated.
 pub(crate) async fn load_ca(dir: PathBuf) -> Result<CertificateAuthority, String> {
-    run_blocking(move || CertificateAuthority::load(&dir).map_err(message)).await
+    run_blocking(move || CertificateAuthority::load(&dir).map_err(error_to_string)).await
 }
 
-fn message(error: impl Display) -> String {
+fn error_to_string(error: impl Display) -> String {
     error.to_string()
 }
 

@@ -13,10 +13,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::manager::load_ca;
-use crate::{CertificateClient, seconds};
+use crate::{CertificateClient, unix_seconds};
 
-/// Each node is checked at least this often. It may have got another certificate or another disk
-/// since the last check.
+/// The maximum interval between checks of a node, whose certificate or disk may have been replaced
+/// in the meantime.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
 /// The minimum and maximum pause before a failed renewal is retried. The pause doubles after each
@@ -28,9 +28,9 @@ const WARN_AFTER_FAILURES: u32 = 4;
 
 /// Schedules the renewal and the retries for one certificate.
 pub(crate) struct RenewalSchedule {
-    /// How long before its due time a certificate is renewed, as a fraction of the validity that is
-    /// left then (up to one tenth). An early renewal prevents the reminder in the log. The fraction
-    /// is random, so that several nodes with the CA's key do not renew at the same time.
+    /// How much earlier than its due time a certificate is renewed, as a fraction (up to one tenth)
+    /// of the time from then until expiry. Renewing early avoids the reminder in the log. The
+    /// fraction is random, so that several CA nodes do not renew at the same time.
     early: f64,
     failures: u32,
 }
@@ -45,19 +45,19 @@ impl RenewalSchedule {
 
     /// Records the result of an attempt. Returns the minimum pause before the next one, regardless
     /// of the certificate's validity.
-    pub(crate) fn after(&mut self, is_done: bool) -> Duration {
-        self.failures = if is_done { 0 } else { self.failures + 1 };
+    pub(crate) fn record_attempt(&mut self, succeeded: bool) -> Duration {
+        self.failures = if succeeded { 0 } else { self.failures + 1 };
         BACKOFF.delay(self.failures.saturating_sub(1))
     }
 
     /// The time until the certificate should be renewed, but at most [`CHECK_INTERVAL_MAX`]. 0 if
     /// it is due.
     pub(crate) fn until_due(&self, times: &CertificateValidity) -> Duration {
-        let left = times.until_s.saturating_sub(times.renew_s);
+        let renewal_window_s = times.until_s.saturating_sub(times.renew_s);
         // At least one second early, because the times are in whole seconds.
-        let early = 1 + (left as f64 * self.early) as u64;
+        let early = 1 + (renewal_window_s as f64 * self.early) as u64;
         let at = times.renew_s.saturating_sub(early);
-        let now = seconds(SystemTime::now());
+        let now = unix_seconds(SystemTime::now());
         Duration::from_secs(at.saturating_sub(now)).min(CHECK_INTERVAL_MAX)
     }
 }
@@ -65,10 +65,10 @@ impl RenewalSchedule {
 /// Renews the certificates of these nodes until the sender of `members` is dropped. A node renews
 /// its own certificate itself ([`CertificateManager`](crate::CertificateManager)).
 ///
-/// `members` must be the nodes of the live layouts, with the addresses in these layouts. Addresses
-/// from gossip are not safe. A thief of a node's key and certificate could announce any address,
-/// and have the certificate renewed for ever. Nodes that `endpoint` knows as revoked are not
-/// renewed. `ca_dir` is the CA's directory.
+/// `members` must be the nodes of the live layouts, with the addresses from those layouts. Gossiped
+/// addresses are unsafe: an attacker who stole a node's key and certificate could announce any
+/// address, and have the certificate renewed forever. Nodes that `endpoint` knows to be revoked are
+/// skipped. `ca_dir` is the CA's directory.
 pub async fn renew_all(
     node: String,
     ca_dir: PathBuf,
@@ -88,7 +88,7 @@ pub async fn renew_all(
                 continue;
             }
             let found = renew_if_due(&ca_dir, &endpoint, spec, schedule).await;
-            let mut pause = schedule.after(found.is_ok());
+            let mut pause = schedule.record_attempt(found.is_ok());
             match found {
                 Ok(times) => pause = pause.max(schedule.until_due(&times)),
                 // The first failures are not logged, because nodes are unreachable while a cluster
@@ -104,8 +104,11 @@ pub async fn renew_all(
             }
             *at = Instant::now() + pause;
         }
-        let soonest = next.values().map(|(at, _)| *at).min();
-        let soonest = soonest.unwrap_or_else(|| Instant::now() + CHECK_INTERVAL_MAX);
+        let soonest = next
+            .values()
+            .map(|(at, _)| *at)
+            .min()
+            .unwrap_or_else(|| Instant::now() + CHECK_INTERVAL_MAX);
         tokio::select! {
             () = tokio::time::sleep_until(soonest) => {}
             changed = members.changed() => if changed.is_err() {
@@ -130,9 +133,8 @@ async fn renew_if_due(
     if !schedule.until_due(&found).is_zero() {
         return Ok(found);
     }
-    let renewed = client.renew(spec, &authority, authority.lifetime());
-    let renewed = renewed.await?;
-    let until = renewed.until_text();
+    let renewed = client.renew(spec, &authority, authority.lifetime()).await?;
+    let until = renewed.format_expiry();
     tracing::info!(peer = spec.name, until, "renewed certificate");
     Ok(renewed)
 }

@@ -148,8 +148,10 @@ fn a_renewal_over_the_network_keeps_connections_open() {
         let cluster = Cluster::new();
         let node = cluster.node(1, HOUR, None);
         let certificates = CertificateClient::with_ca(&cluster.authority).unwrap();
-        let client = cluster.authority.issue(&Identity::Client("c".into()), DAY);
-        let client = client.unwrap();
+        let client = cluster
+            .authority
+            .issue(&Identity::Client("c".into()), DAY)
+            .unwrap();
         let ca = cluster.authority.certificate_pem();
         let client = Credentials::from_pem(ca, client.certificate_pem, client.key_pem).unwrap();
         let dialler = Endpoint::dialler(&client, calm()).unwrap();
@@ -300,7 +302,8 @@ fn a_half_written_ca_file_is_not_loaded() {
         let old = text(&ca);
         let both = old.clone() + CertificateAuthority::create(7).unwrap().certificate_pem();
         let torn = &both[..both.len() - 100];
-        let (old, both) = (old.as_str(), both.as_str());
+        let old = old.as_str();
+        let both = both.as_str();
         for (step, contents) in ["", "", torn, torn, both, both, old, both]
             .iter()
             .enumerate()

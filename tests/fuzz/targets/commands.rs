@@ -11,8 +11,8 @@ use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use quorate_redis::{
-    Arguments, Budget, Command, ExecutionMode, KeyCommand, RedisValue, Reply, ValueLimits,
-    ValueBuffer,
+    Arguments, Budget, Command, ExecutionMode, KeyCommand, RedisValue, Reply, ValueBuffer,
+    ValueLimits,
 };
 
 const ARGS: &str = "a b c 0 1 -1 2 60 -0 01 +1 1.5 * [a-c]? \\ [^ NX XX GT LT GET EX PX EXAT PXAT \
@@ -103,7 +103,7 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
             // The frontend counts these replies afterwards, so they must be small.
             assert!(reply.size() <= 128 << 10, "{argv:?}");
         }
-        for (_, on_key) in command.on_keys(&argv[1..]) {
+        for (_, on_key) in command.split_by_key(&argv[1..]) {
             check(&mut draft, &on_key.with_seed(input.len() as u64), bytes);
         }
     }

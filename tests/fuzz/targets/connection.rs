@@ -15,7 +15,9 @@ use quorate_redis::{
 type Commands = Vec<Vec<Bytes>>;
 
 fn read(bytes: &[u8], piece_bytes: usize, limits: &Limits) -> (Commands, Option<ProtocolError>) {
-    let (mut reader, mut commands, mut arrived) = (CommandReader::default(), Vec::new(), 0);
+    let mut reader = CommandReader::default();
+    let mut commands = Vec::new();
+    let mut arrived = 0;
     for mut piece in bytes.chunks(piece_bytes) {
         arrived += piece.len();
         loop {

@@ -49,13 +49,16 @@ static FRONTEND: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let address = runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, cluster) = (listener.local_addr().unwrap(), Cluster::start(3));
+        let address = listener.local_addr().unwrap();
+        let cluster = Cluster::start(3);
         let nodes = Arc::new(MockBackend {
             client: cluster.client(),
             _cluster: cluster,
         });
-        let (limits, rules) = (Limits::default(), AccessRules::default());
-        let (stats, never) = (Arc::default(), std::future::pending());
+        let limits = Limits::default();
+        let rules = AccessRules::default();
+        let stats = Arc::default();
+        let never = std::future::pending();
         tokio::spawn(serve_redis(
             listener, None, nodes, limits, rules, stats, never,
         ));
@@ -114,10 +117,12 @@ fuzz_target!(init: quorate_script::run_if_child(), |input: &[u8]| {
         FRONTEND.0.block_on(call(bytes));
         return;
     }
-    let (mut input, mut bytes) = (Unstructured::new(input), Vec::new());
+    let mut input = Unstructured::new(input);
+    let mut bytes = Vec::new();
     while !input.is_empty() && command(&mut input, &mut bytes).is_ok() {}
     bytes.extend(b"RESET\r\nECHO end\r\n");
     let replies = FRONTEND.0.block_on(call(&bytes));
-    let (bytes, text) = (bytes.escape_ascii(), replies.escape_ascii());
+    let bytes = bytes.escape_ascii();
+    let text = replies.escape_ascii();
     assert!(replies.ends_with(b"+RESET\r\n$3\r\nend\r\n"), "{bytes}\n{text}");
 });

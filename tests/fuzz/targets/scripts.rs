@@ -97,11 +97,12 @@ fn check(reply: &Reply, depth: usize) -> usize {
 }
 
 async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
-    let (mut draft, mut budget) = (ValueBuffer::new(None, None, 1), Budget::new(1 << 20));
+    let mut draft = ValueBuffer::new(None, None, 1);
+    let mut budget = Budget::new(1 << 20);
     let mut call = |argv: Vec<Bytes>| {
         let on_keys = Command::of(&argv).map(|command| {
             let replies = command
-                .on_keys(&argv[1..])
+                .split_by_key(&argv[1..])
                 .map(|(_, one)| draft.run(&one, &mut budget));
             command.join(replies.collect())
         });

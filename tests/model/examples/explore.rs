@@ -31,7 +31,9 @@ fn main() {
 
 fn run() -> Result<(), String> {
     let mut bounds = Bounds::small();
-    let (mut order, mut seconds, mut threads) = (SearchOrder::Breadth, 600, 1);
+    let mut order = SearchOrder::Breadth;
+    let mut seconds = 600;
+    let mut threads = 1;
     for word in std::env::args().skip(1) {
         let (name, value) = word.split_once('=').ok_or(&word)?;
         let number = || value.parse::<u32>().map_err(|_| word.clone());

@@ -118,7 +118,8 @@ fn converged(world: &World, rules: Rules) -> Result<ConvergedState, Violation> {
 fn strict_reads(world: &World) -> Result<(), Violation> {
     for x in 0..REPLICAS {
         for y in x + 1..REPLICAS {
-            let (x, y) = (&world.replicas[x], &world.replicas[y]);
+            let x = &world.replicas[x];
+            let y = &world.replicas[y];
             if !x.intact() || !y.intact() {
                 continue;
             }

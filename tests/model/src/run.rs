@@ -76,8 +76,9 @@ fn report(
         let breach = bounds
             .check_invariants(&end)
             .expect_err("the checker has found a breach");
-        let steps = path.into_vec().into_iter();
-        let steps = steps
+        let steps = path
+            .into_vec()
+            .into_iter()
             .filter_map(|(world, step)| step.map(|step| (world, step)))
             .collect();
         Counterexample { breach, steps, end }

@@ -20,7 +20,8 @@ pub enum CheckOutcome {
 #[must_use]
 pub fn check_outcome(statuses: &[Option<DotStatus>; REPLICAS], rules: Rules) -> CheckOutcome {
     let count = |status: Option<DotStatus>| statuses.iter().filter(|v| **v == status).count();
-    let (missing, unanswered) = (count(Some(DotStatus::Missing)), count(None));
+    let missing = count(Some(DotStatus::Missing));
+    let unanswered = count(None);
     let needed = if rules.has(Defect::OneVoteRemoves) {
         1
     } else {

@@ -156,7 +156,8 @@ impl Model for WitnessModel {
                 state.report(|peer| !before.is_up(peer));
             }
         }
-        let (oldest, newest) = (state.disk.stage / 2, state.disk.stage.div_ceil(2));
+        let oldest = state.disk.stage / 2;
+        let newest = state.disk.stage.div_ceil(2);
         state.report(|peer| peer % LAYOUTS == oldest);
         state.report(|peer| peer % LAYOUTS == newest && !self.has(Defect::OnlyOldWitnesses));
         Some(state)

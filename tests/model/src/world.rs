@@ -373,7 +373,8 @@ impl World {
         let coordinator = usize::from(write.coordinator);
         self.sync(at);
         self.sync(coordinator);
-        let (dot, context) = (write.change.live, write.context);
+        let dot = write.change.live;
+        let context = write.context;
         self.guaranteed.live |= dot;
         self.guaranteed.gone |= context;
         if self.replicas[at].intact() && self.replicas[coordinator].intact() {
@@ -393,7 +394,8 @@ impl World {
     /// A replica starts an exchange with another one.
     #[must_use]
     pub fn begin(&self, by: usize, with: usize) -> PendingExchange {
-        let (mine, theirs) = (&self.replicas[by], &self.replicas[with]);
+        let mine = &self.replicas[by];
+        let theirs = &self.replicas[with];
         let record = (mine.record.live != theirs.record.live).then_some(mine.record);
         PendingExchange {
             by: by as u8,
@@ -406,7 +408,8 @@ impl World {
     /// Finishes an exchange. Both replicas merge each other's records. The replica that started the
     /// exchange adopts the clock that the other had at the start.
     pub fn finish(&mut self, begun: PendingExchange, rules: Rules) {
-        let (by, with) = (usize::from(begun.by), usize::from(begun.with));
+        let by = usize::from(begun.by);
+        let with = usize::from(begun.with);
         let at_end = self.replicas[with].seen();
         // The recovering replica may hold dots that its peer rejects, because they are older than
         // the loss. These dots have to be checked first.
@@ -414,8 +417,10 @@ impl World {
         let tombstones = self.replicas[with].record.indexed_tombstones();
         let mut differs = begun.record;
         if differs.is_none() && !rules.has(Defect::TombstonesStayBehind) {
-            let mine = self.replicas[by].record;
-            differs = Some(mine).filter(|_| !self.remove(by, with, tombstones, rules));
+            let local = self.replicas[by].record;
+            if !self.remove(by, with, tombstones, rules) {
+                differs = Some(local);
+            }
         }
         if let Some(sent) = differs {
             self.merge(with, sent, Source::Replica, rules);
@@ -682,7 +687,8 @@ impl World {
         if count_destructive(self.past_faults) < 2 {
             return;
         }
-        let (mut held, mut removed) = (0, 0);
+        let mut held = 0;
+        let mut removed = 0;
         for (at, replica) in self.replicas.iter().enumerate().filter(|(_, r)| r.intact()) {
             let on_disk = match &self.synced {
                 Some((of, synced)) if usize::from(*of) == at => synced,

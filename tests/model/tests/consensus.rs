@@ -46,9 +46,13 @@ const COPIES: [Step; 4] = [
 #[track_caller]
 fn check(name: &str, bounds: Bounds) -> bool {
     let began = Instant::now();
-    let checker = bounds.checker().finish_when(HasDiscoveries::AnyFailures);
-    let checker = checker.spawn_bfs().join();
-    let (states, seconds) = (checker.unique_state_count(), began.elapsed().as_secs_f64());
+    let checker = bounds
+        .checker()
+        .finish_when(HasDiscoveries::AnyFailures)
+        .spawn_bfs()
+        .join();
+    let states = checker.unique_state_count();
+    let seconds = began.elapsed().as_secs_f64();
     println!("{name}: {states} states, {seconds:.1} s");
     let Some(path) = checker.discovery(LINEARIZABLE) else {
         assert!(
@@ -134,7 +138,7 @@ fn expiry_and_tokens_do_not_depend_on_the_clock_of_the_next_owner() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn duels_are_linearizable() {
+fn competing_proposers_are_linearizable() {
     assert_needs("duels", &Bounds::new(3, budget([2, 2], 2, 0)), &[]);
     assert_needs("three writes", &Bounds::new(3, budget([1, 1], 3, 1)), &[]);
 }
@@ -260,7 +264,7 @@ fn the_new_layout_keeps_a_chosen_entry() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn the_old_layout_chooses_nothing_after_the_copies() {
+fn the_old_layout_chooses_no_entry_after_the_data_is_copied() {
     let script = [&FIRST_TERM[..], &LEARNING[1..], &COPIES];
     let bounds = dead_owner(budget([1, 1], 2, 0), &script);
     assert_needs("fence", &bounds, &[Defect::UnfencedVote]);
@@ -285,10 +289,8 @@ fn bootstrap() -> Vec<Step> {
 #[ignore = "exhaustive"]
 fn one_replica_becomes_three_and_three_become_one() {
     let budget = budget([1, 1], 1, 1);
-    let (more, fewer) = (
-        alteration(0b1, 0b111, budget),
-        alteration(0b111, 0b1, budget),
-    );
+    let more = alteration(0b1, 0b111, budget);
+    let fewer = alteration(0b111, 0b1, budget);
     assert_needs("1 to 3", &more, &[Defect::OldQuorumSize]);
     assert_needs("3 to 1", &fewer, &[Defect::NewQuorumSize]);
 }
@@ -298,7 +300,8 @@ fn one_replica_becomes_three_and_three_become_one() {
 #[ignore = "exhaustive"]
 fn three_replicas_become_five() {
     let term = [Prepare(0), Vote(1, 0), Vote(2, 0), Read(0, 1), Read(0, 2)];
-    let (complete, write) = ([Learn(0), Learn(4)], [Propose(0, Write)]);
+    let complete = [Learn(0), Learn(4)];
+    let write = [Propose(0, Write)];
     let bounds = Bounds {
         script: [&bootstrap()[..], &complete, &term, &write].concat(),
         ..alteration(0b111, 0b11111, budget([1, 1], 1, 1))
@@ -330,7 +333,7 @@ fn all_replicas_move_to_another_region() {
 /// The owner leaves the layout while a new replica recovers, whose vote it has counted.
 #[test]
 #[ignore = "exhaustive"]
-fn a_recovery_begins_again_when_a_layout_retires() {
+fn a_recovery_restarts_when_a_layout_retires() {
     let budget = Budget {
         losses: 1,
         ..budget([1, 1], 1, 1)
@@ -418,7 +421,8 @@ fn a_bootstrapping_joiner_votes_if_it_is_new_or_recovered_before_the_change() {
         bounds.actions(&bounds.init_states()[0], &mut steps);
         steps.contains(&Vote(2, 0))
     };
-    let (change, wipe) = (&LEARNING[..3], &[LoseDisk(2)][..]);
+    let change = &LEARNING[..3];
+    let wipe = &[LoseDisk(2)][..];
     assert!(!may_vote(&[change]));
     assert!(may_vote(&[change, &INTRODUCTIONS]));
     assert!(may_vote(&[&INTRODUCTIONS, wipe, &INTRODUCTIONS, change]));

@@ -50,7 +50,7 @@ const AT_ONCE: InterleavingOptions = InterleavingOptions {
 
 #[test]
 #[ignore = "exhaustive"]
-fn writes_alone() {
+fn invariants_hold_without_faults() {
     holds("four writes, one a put", bounds(4, 1, &[]), 25_970);
     let any = Bounds {
         contexts: ContextPolicy::Any,
@@ -61,7 +61,7 @@ fn writes_alone() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn any_one_fault() {
+fn invariants_hold_with_any_single_fault() {
     let any = Bounds {
         contexts: ContextPolicy::Any,
         ..bounds(2, 2, &Fault::ALL)
@@ -71,7 +71,7 @@ fn any_one_fault() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn more_writes_and_one_fault() {
+fn invariants_hold_with_more_writes_and_one_fault() {
     holds(
         "a hint, three writes",
         bounds(3, 2, &[Fault::LateHint]),
@@ -92,7 +92,7 @@ fn more_writes_and_one_fault() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn interleaved_operations() {
+fn invariants_hold_with_interleaved_operations() {
     let interleaved = |interleaved, faults: &[Fault]| Bounds {
         interleaved,
         ..bounds(2, 1, faults)
@@ -139,7 +139,7 @@ fn interleaved_operations() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_faults() {
+fn invariants_hold_with_two_faults() {
     let pair = |faults: &[Fault]| Bounds {
         faults_max: 2,
         ..bounds(2, 1, faults)
@@ -152,7 +152,7 @@ fn two_faults() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn replicas_that_move() {
+fn invariants_hold_while_replicas_move() {
     let moving = |moves, bounds| Bounds { moves, ..bounds };
     let rollback = bounds(2, 1, &[Fault::Rollback]);
     holds("two moves and a rollback", moving(2, rollback), 147_940);
@@ -171,7 +171,7 @@ fn replicas_that_move() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn self_contained_records() {
+fn invariants_hold_with_self_contained_records() {
     holds("three puts", bounds(3, 3, &[]), 248_050);
     let faults = [Fault::LateHint, Fault::RecordLoss, Fault::Replacement];
     let large = Bounds {

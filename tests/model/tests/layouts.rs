@@ -310,7 +310,7 @@ fn each_rule_of_a_home_move_is_needed() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn one_layout_is_chosen_and_each_rule_of_the_choice_is_needed() {
+fn layout_consensus_chooses_one_layout_and_needs_each_rule() {
     let rounds = vec![0, 1, 0];
     let bounds = agreement::Bounds {
         nodes: 3,
@@ -417,7 +417,7 @@ fn amnesia_of_one_node_at_a_time_keeps_agreement() {
 /// not enough that a recovery waits for running proposals.
 #[test]
 #[ignore = "exhaustive"]
-fn amnesia_needs_the_own_vote_of_a_proposer() {
+fn amnesia_recovery_requires_the_proposers_own_vote() {
     let bounds = amnesia::Bounds {
         wipeable: 0b001,
         ..one_wipe(&[0, 1, 2])
@@ -440,7 +440,7 @@ fn amnesia_with_three_ballots_or_five_nodes_keeps_agreement() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn amnesia_recovery_asks_a_proposer_that_is_no_acceptor() {
+fn amnesia_recovery_queries_proposers_that_are_not_acceptors() {
     let defects = [amnesia::Defect::SkipsProposer];
     assert_amnesia_needs("leaving proposer", &one_wipe(&[3, 0]), &defects);
 }

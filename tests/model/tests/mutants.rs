@@ -87,7 +87,9 @@ impl MutantBounds {
 fn missed(defect: Defect) -> Option<(MutantBounds, Violation, usize)> {
     use Violation::{Lost, Returned, StrictRead, TombstoneNeverSpreads};
     // The dot of the first write is 1.
-    let (lost, returned, unknown) = (Lost(1), Returned(1), TombstoneNeverSpreads(1));
+    let lost = Lost(1);
+    let returned = Returned(1);
+    let unknown = TombstoneNeverSpreads(1);
     Some(match defect {
         Defect::NoFilter => (MutantBounds(2, 1, &[], AT_ONCE, 0), StrictRead, 8),
         Defect::PurgeAtMajority => (MutantBounds(2, 1, &[], AT_ONCE, 0), StrictRead, 5),
@@ -217,7 +219,7 @@ fn a_collector_that_lost_state_needs_one_of_two_rules() {
 /// arrive and be accepted.
 #[test]
 #[ignore = "exhaustive"]
-fn a_confirmation_that_was_lost_needs_one_of_two_rules() {
+fn disk_loss_after_confirming_a_removal_needs_one_of_two_rules() {
     let within = MutantBounds(2, 1, &[Replacement], EXCHANGES_AND_ROUNDS, 0);
     let both = [Defect::ConfirmationOutlivesLoss, Defect::WritesPassRecovery];
     is_caught(&within, &both, Violation::StrictRead, 15);

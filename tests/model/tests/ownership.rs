@@ -26,7 +26,8 @@ const FAILURES: [Exception; 6] = [
 /// Returns the shortest trace that breaks the claim, if there is one.
 fn check(bounds: &Bounds) -> Option<String> {
     let explored = explore(bounds.clone());
-    let (states, seconds) = (explored.states, explored.seconds);
+    let states = explored.states;
+    let seconds = explored.seconds;
     println!("{bounds:?}: {states} states, {seconds:.1} s");
     let trace = explored.found?.0.join(", ");
     println!("  {trace}");
@@ -130,14 +131,14 @@ fn assert_two_own(bounds: Bounds, exception: Exception, step: &str) {
         exceptions: vec![exception],
         faults: 1,
         ..bounds
-    });
-    let trace = trace.expect("two replicas own");
+    })
+    .expect("two replicas own");
     assert!(trace.contains(step), "{trace}");
 }
 
 #[test]
 #[ignore = "exhaustive"]
-fn one_replica_owns_without_exceptions() {
+fn ownership_is_exclusive_without_exceptions() {
     healthy(CheckedProperty::OneOwner)
         .iter()
         .for_each(assert_holds);
@@ -146,7 +147,7 @@ fn one_replica_owns_without_exceptions() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
+fn no_replica_deadlocks_or_withholds_ownership() {
     healthy(CheckedProperty::Progress)
         .iter()
         .for_each(assert_holds);
@@ -158,7 +159,7 @@ fn no_replica_deadlocks_or_keeps_the_ownership_from_another() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_after_a_timeout_of_the_permission() {
+fn two_owners_are_possible_after_a_permission_timeout() {
     let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::PermissionTimeout, "TimeOutPermission");
 }
@@ -166,14 +167,14 @@ fn two_own_after_a_timeout_of_the_permission() {
 /// One lost connection is enough. The connection in the other direction still works.
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_after_a_wrong_suspicion() {
+fn two_owners_are_possible_after_a_false_suspicion() {
     let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::LostConnection, "Disconnect");
 }
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_if_a_restarted_node_connects_slowly() {
+fn two_owners_are_possible_if_a_restarted_node_connects_slowly() {
     assert_two_own(
         pair(CheckedProperty::OneOwner),
         Exception::SlowConnection,
@@ -185,7 +186,7 @@ fn two_own_if_a_restarted_node_connects_slowly() {
 /// connection, and takes the node for down.
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_if_a_restart_is_noticed_late() {
+fn two_owners_are_possible_if_a_restart_is_detected_late() {
     assert_two_own(
         pair(CheckedProperty::OneOwner),
         Exception::UnnoticedRestart,
@@ -195,7 +196,7 @@ fn two_own_if_a_restart_is_noticed_late() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_while_the_write_of_a_crashed_node_is_in_flight() {
+fn two_owners_are_possible_while_a_crashed_nodes_write_is_in_flight() {
     assert_two_own(
         Bounds::new(CheckedProperty::OneOwner, 2),
         Exception::Crash,
@@ -205,28 +206,28 @@ fn two_own_while_the_write_of_a_crashed_node_is_in_flight() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_after_an_unknown_outcome() {
+fn two_owners_are_possible_after_an_unknown_outcome() {
     let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::UnknownOutcome, "AbandonWrites");
 }
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_if_a_replica_that_was_declared_dead_still_runs() {
+fn two_owners_are_possible_if_a_replica_declared_dead_still_runs() {
     let bounds = change(CheckedProperty::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::DeclaredDead, "LearnLayouts");
 }
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_if_a_write_outlasts_its_layout() {
+fn two_owners_are_possible_if_a_write_outlasts_its_layout() {
     let bounds = change(CheckedProperty::OneOwner, &REPLACEMENT);
     assert_two_own(bounds, Exception::WriteOutlastsLayout, "LearnLayouts");
 }
 
 #[test]
 #[ignore = "exhaustive"]
-fn two_own_if_quorums_do_not_overlap() {
+fn two_owners_are_possible_if_quorums_do_not_overlap() {
     let bounds = Bounds::new(CheckedProperty::OneOwner, 2);
     assert_two_own(bounds, Exception::WeakQuorum, "EndWrites");
 }
@@ -268,7 +269,7 @@ fn an_owner_misses_a_timeout_if_the_request_is_lost() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn each_rule_of_the_exclusion_is_needed() {
+fn each_mutual_exclusion_rule_is_needed() {
     let claim = CheckedProperty::OneOwner;
     let defects = [
         Defect::GrantsWhileWriting,
@@ -291,7 +292,7 @@ fn each_rule_of_the_exclusion_is_needed() {
 
 #[test]
 #[ignore = "exhaustive"]
-fn the_exclusion_resumes_after_failures_and_each_rule_for_this_is_needed() {
+fn mutual_exclusion_resumes_after_failures_and_needs_each_rule() {
     let failing = Bounds {
         stops: 0,
         ..failing_pair(CheckedProperty::KnownCauses, &FAILURES)

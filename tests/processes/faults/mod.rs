@@ -123,7 +123,8 @@ fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
 /// Gives each node a Redis frontend, before it starts. Returns their addresses.
 pub(crate) fn listen_for_redis(cluster: &Cluster, nodes: u16) -> Vec<String> {
     let listen = |number| {
-        let (config, address) = (cluster.node_config(number), free_address());
+        let config = cluster.node_config(number);
+        let address = free_address();
         let rest = fs::read_to_string(&config).unwrap();
         fs::write(config, format!("redis_listen = \"{address}\"\n{rest}")).unwrap();
         address
@@ -223,12 +224,14 @@ fn check_faults(name: &str, create: impl FnOnce(u16, u64) -> (Cluster, Network))
 
     // All faults have ended, so the cluster has to work again.
     let counts = nemesis.counts().clone();
-    let losses = nemesis.losses().iter();
-    let losses = losses.map(|moment| DataLossEvent {
-        at: recorder.at(*moment),
-        key: None,
-    });
-    let losses: Vec<DataLossEvent> = losses.collect();
+    let losses: Vec<DataLossEvent> = nemesis
+        .losses()
+        .iter()
+        .map(|moment| DataLossEvent {
+            at: recorder.at(*moment),
+            key: None,
+        })
+        .collect();
     let cluster = nemesis.cluster();
     cluster.await_all();
     let all = Quorums::of_primaries(REPLICAS, REPLICAS);

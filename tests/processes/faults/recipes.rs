@@ -37,7 +37,7 @@ impl Scenario {
                 let mut client = RedisClient::connect(&ports[usize::from(node) - 1]);
                 client.call(&["MULTI"]);
                 for command in commands.replace('@', &format!("{{{tag}}}")).split(';') {
-                    client.call(&Vec::from_iter(command.split_whitespace()));
+                    client.call(&command.split_whitespace().collect::<Vec<_>>());
                 }
                 client.call(&["EXEC"])
             };
@@ -54,7 +54,8 @@ impl Scenario {
             written?;
             let url = format!("{}/v1/buckets/redis-0/crdt/{tag}", cluster.origin(1));
             let primaries = primaries_with_value(&url)?;
-            let (first, second) = (primaries[0], primaries[1]);
+            let first = primaries[0];
+            let second = primaries[1];
 
             partition(&network, NODES, &[first]);
             let is_unknown = run(first, self.unknown).contains("outcome unknown");
@@ -63,7 +64,9 @@ impl Scenario {
             let written = succeeds(second, self.meanwhile);
             network.heal();
             repair();
-            written.filter(|_| is_unknown)?;
+            if written.is_none() || !is_unknown {
+                return None;
+            }
             succeeds(second, reads)
         };
         assert_eq!((0..ATTEMPTS).find_map(attempt).as_deref(), Some(expected));

@@ -65,10 +65,8 @@ fn delete(origin: &str, kind: &str, key: &str, query: &str) -> bool {
 fn write_until(ended: &AtomicBool, origins: &[String], mut rng: ChaCha8Rng) {
     while !ended.load(Ordering::Relaxed) {
         let origin = origins.choose(&mut rng).unwrap();
-        let (kind, key) = (
-            KINDS.choose(&mut rng).unwrap(),
-            KEYS.choose(&mut rng).unwrap(),
-        );
+        let kind = KINDS.choose(&mut rng).unwrap();
+        let key = KEYS.choose(&mut rng).unwrap();
         match rng.random_range(0..100) {
             0..15 => delete(origin, kind, key, "timeout=1s"),
             number @ 15..30 => change(origin, kind, key, number, "timeout=1s&ttl=2s"),
@@ -149,7 +147,12 @@ fn watches_end_right(settings: &str) -> i64 {
     // A client that connects gets the present values. So the last writes come after the last
     // connection. Then only a notification or the timer can find them.
     assert!(wait_until(BOUND, are_ready), "{followers:#?}");
-    let ends = || Vec::from_iter(followers.iter().map(|(.., one)| one.got().ends));
+    let ends = || {
+        followers
+            .iter()
+            .map(|(.., one)| one.got().ends)
+            .collect::<Vec<_>>()
+    };
     let ends_before = ends();
     for kind in KINDS {
         for key in [KEYS[0], KEYS[1], "in-last"] {
@@ -178,7 +181,7 @@ fn watches_end_right(settings: &str) -> i64 {
             let mirrored = mirrors
                 .clone()
                 .map(|(_, mirror)| (PREFIX, mirrored(mirror)));
-            Vec::from_iter(followed.chain(mirrored))
+            followed.chain(mirrored).collect::<Vec<_>>()
         };
         let mut found = None;
         // The read is repeated, because values may still expire.
@@ -204,7 +207,7 @@ fn watches_end_right(settings: &str) -> i64 {
     };
     // A node updates its metrics once a second, and a restart has reset them.
     let uptimes = || (1..=NODES).map(|number| cluster.metric(number, "quorate_uptime_seconds"));
-    let before = Vec::from_iter(uptimes());
+    let before: Vec<_> = uptimes().collect();
     assert!(wait_until(BOUND, || uptimes()
         .zip(&before)
         .all(|(now, before)| now > *before)));

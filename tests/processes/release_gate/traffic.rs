@@ -64,8 +64,8 @@ fn a_write_is_sent_to_each_region_once() {
     let variables = [("QUORATE_TEST_INTERVAL", "1h")];
     let (cluster, network) = start("eu,us,ap", 9, link, &variables);
     let crossed = || {
-        let pairs = [("eu", "us"), ("eu", "ap"), ("us", "ap")];
-        let pairs = pairs.map(|(one, other)| network.bytes_between(one, other));
+        let pairs = [("eu", "us"), ("eu", "ap"), ("us", "ap")]
+            .map(|(one, other)| network.bytes_between(one, other));
         pairs.iter().sum::<u64>() as f64
     };
     let is_everywhere = |key: &str| {
@@ -80,30 +80,34 @@ fn a_write_is_sent_to_each_region_once() {
 
     // Measure the idle traffic of health checks. Take the minimum, because the first samples may
     // include traffic of the start.
-    let idle = (0..5).map(|_| {
-        let (began, before) = (Instant::now(), crossed());
-        thread::sleep(Duration::from_secs(2));
-        (crossed() - before) / began.elapsed().as_secs_f64()
-    });
-    let idle = idle.fold(f64::INFINITY, f64::min);
+    let idle = (0..5)
+        .map(|_| {
+            let began = Instant::now();
+            let before = crossed();
+            thread::sleep(Duration::from_secs(2));
+            (crossed() - before) / began.elapsed().as_secs_f64()
+        })
+        .fold(f64::INFINITY, f64::min);
 
-    let (began, before) = (Instant::now(), crossed());
+    let began = Instant::now();
+    let before = crossed();
     let puts: usize = thread::scope(|scope| {
-        let clients = (0..CLIENTS).map(|client| {
-            let cluster = &cluster;
-            scope.spawn(move || {
-                let agent = http();
-                let mut puts = 0;
-                while began.elapsed() < Duration::from_secs(8) {
-                    let key = format!("{client}-{puts}");
-                    let node = [1, 4, 7][client % 3];
-                    put(&agent, &cluster.url(node, "b", &key), &random(VALUE));
-                    puts += 1;
-                }
-                puts
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|client| {
+                let cluster = &cluster;
+                scope.spawn(move || {
+                    let agent = http();
+                    let mut puts = 0;
+                    while began.elapsed() < Duration::from_secs(8) {
+                        let key = format!("{client}-{puts}");
+                        let node = [1, 4, 7][client % 3];
+                        put(&agent, &cluster.url(node, "b", &key), &random(VALUE));
+                        puts += 1;
+                    }
+                    puts
+                })
             })
-        });
-        let clients: Vec<_> = clients.collect();
+            .collect();
         let puts = clients.into_iter().map(|c| c.join().expect("no panic"));
         puts.sum()
     });
@@ -143,7 +147,8 @@ fn a_link_that_is_too_slow_delays_no_request() {
     let (puts, far) = thread::scope(|scope| {
         let clients: Vec<_> = (0..4)
             .map(|client| {
-                let (cluster, ended) = (&cluster, &ended);
+                let cluster = &cluster;
+                let ended = &ended;
                 scope.spawn(move || {
                     let agent = http();
                     let mut took = Vec::new();

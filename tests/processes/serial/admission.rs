@@ -25,7 +25,8 @@ const BOUND: Duration = Duration::from_secs(60);
 fn an_overloaded_node_sheds_http_and_quic_and_lets_redis_clients_wait() {
     let _serial = super::SERIAL.blocking_lock();
     let mut cluster = Cluster::init(1);
-    let (dir, redis) = (cluster.dir().to_owned(), free_address());
+    let dir = cluster.dir().to_owned();
+    let redis = free_address();
     cluster.start_all_with(|_, server| {
         disk::control(server, &dir);
         // The target latency allows for two syncs of at most 200 ms.
@@ -59,7 +60,8 @@ fn an_overloaded_node_sheds_http_and_quic_and_lets_redis_clients_wait() {
     let over_redis = |key: &str| RedisClient::connect(&redis).call(&["SET", key, "v"]) == "+OK";
     assert!(over_redis("creates the bucket"));
 
-    let (outcomes, ended) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    let outcomes = Mutex::new(Vec::new());
+    let ended = AtomicBool::new(false);
     let keys = |protocol: &str, is_served: bool| -> BTreeSet<String> {
         let all: Vec<(String, bool)> = outcomes.lock().unwrap().clone();
         let all = all
@@ -95,7 +97,7 @@ fn an_overloaded_node_sheds_http_and_quic_and_lets_redis_clients_wait() {
     assert_eq!(keys("redis", false), BTreeSet::new());
 
     let listed = cluster.ok(&["list", "b"]);
-    let stored = BTreeSet::from_iter(listed.text().lines().map(str::to_owned));
+    let stored: BTreeSet<_> = listed.text().lines().map(str::to_owned).collect();
     assert_eq!(stored, &keys("http", true) | &keys("quic", true));
 }
 
@@ -144,7 +146,8 @@ fn a_greedy_credential_is_shed_early_and_named_in_the_status() {
     thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);
         for id in 0..2 * GREEDY_CLIENTS {
-            let (client, ended) = (TokenClient::new(&cluster, 1, &greedy), &ended);
+            let client = TokenClient::new(&cluster, 1, &greedy);
+            let ended = &ended;
             scope.spawn(move || {
                 for number in (0_u64..).take_while(|_| !ended.load(Ordering::Relaxed)) {
                     let _ = client.put(&format!("b/keys/{id}-{number}"));

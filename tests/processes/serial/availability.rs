@@ -164,7 +164,8 @@ fn a_stall_of_a_node_without_overload_sheds_no_request() {
     let _serial = super::SERIAL.blocking_lock();
     let mut cluster = Cluster::start(1);
     cluster.ok(&["put", "b", "k", "v"]);
-    let (url, ended) = (cluster.url(1, "b", "k"), AtomicBool::new(false));
+    let url = cluster.url(1, "b", "k");
+    let ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);
         for _ in 0..32 {

@@ -33,11 +33,14 @@ async fn send_at_once(to: SocketAddr, count: usize, request: &str) -> Vec<TcpStr
 
 /// Reads the response to its end. Returns its status, and the number of bytes.
 async fn read_response(mut stream: TcpStream) -> (u16, usize) {
-    let (mut head, mut size) = (Vec::new(), 0);
+    let mut head = Vec::new();
+    let mut size = 0;
     let mut buffer = vec![0; 64 << 10];
     loop {
-        let read = tokio::time::timeout(TIMEOUT, stream.read(&mut buffer)).await;
-        let read = read.expect("a response in time").expect("a response");
+        let read = tokio::time::timeout(TIMEOUT, stream.read(&mut buffer))
+            .await
+            .expect("a response in time")
+            .expect("a response");
         if read == 0 {
             let head = String::from_utf8_lossy(&head);
             let status = head.split(' ').nth(1).expect("a status");
@@ -105,7 +108,8 @@ fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
             let reads = streams
                 .into_iter()
                 .map(|stream| tokio::spawn(read_response(stream)));
-            let (mut complete, mut rejected) = (0, 0);
+            let mut complete = 0;
+            let mut rejected = 0;
             for read in reads.collect::<Vec<_>>() {
                 match read.await.expect("no panic") {
                     (200, size) => complete += usize::from(size > VALUE_BYTES),

@@ -14,7 +14,8 @@ fn assert_bounded(limit: &str, abuse: impl Fn(&mut RawClient)) {
         server.env("QUORATE_MEMORY_BYTES", "512 MiB");
     });
     let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
-    let (url, value) = (cluster.url(1, "b", "large"), "x".repeat(8 << 20));
+    let url = cluster.url(1, "b", "large");
+    let value = "x".repeat(8 << 20);
     assert_eq!(http().put(&url).send(&value).unwrap().status(), 204);
     let mut held = Vec::new();
     for number in 0..32 {
@@ -75,7 +76,8 @@ fn unread_responses_to_forwarded_gets_do_not_fill_the_memory() {
     });
     cluster.ok(&["bucket", "create", "b", "--n", "2"]);
     let [greedy, light] = ["greedy", "light"].map(|name| issue(&cluster, name));
-    let (keys, value) = (8, "x".repeat(8 << 20));
+    let keys = 8;
+    let value = "x".repeat(8 << 20);
     for key in 0..keys {
         let url = cluster.url(1, "b", &format!("large-{key}"));
         assert_eq!(http().put(&url).send(&value).unwrap().status(), 204);

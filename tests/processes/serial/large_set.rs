@@ -57,7 +57,9 @@ impl Connection for RedisClient {
 }
 
 fn members() -> Vec<String> {
-    Vec::from_iter((0..MEMBERS).map(|number| format!("member-{number:05}")))
+    (0..MEMBERS)
+        .map(|number| format!("member-{number:05}"))
+        .collect()
 }
 
 /// The log lines about connections to peers that came up or went down. No metric counts them.
@@ -74,7 +76,9 @@ fn assert_readers_harm_no_others<C: Connection>(
 ) {
     let [greedy, modest] = ["greedy", "modest"].map(|name| create_token(&cluster, name));
     assert!(wait_until(BOUND, || cluster.is_connected()));
-    let mut others = Vec::from_iter((1..=NODES).map(|node| connect(&cluster, node, &modest)));
+    let mut others: Vec<_> = (1..=NODES)
+        .map(|node| connect(&cluster, node, &modest))
+        .collect();
     let mut keys = (0_u64..).map(|number| format!("key-{number}"));
     // Each node has to know the tokens and the buckets.
     for (node, other) in (1..=NODES).zip(&mut others) {
@@ -84,16 +88,18 @@ fn assert_readers_harm_no_others<C: Connection>(
         assert!(wait_until(BOUND, is_served));
     }
     let nodes = (1..=NODES).cycle().take(READERS);
-    let readers = Vec::from_iter(nodes.map(|node| connect(&cluster, node, &greedy)));
+    let readers: Vec<_> = nodes.map(|node| connect(&cluster, node, &greedy)).collect();
     let changes_before = peer_changes(&mut cluster);
     assert!(!changes_before.is_empty(), "the log has another format");
 
-    let (served, ended) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let served = AtomicUsize::new(0);
+    let ended = AtomicBool::new(false);
     let mut failures = Vec::new();
     thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);
         for mut reader in readers {
-            let (served, ended) = (&served, &ended);
+            let served = &served;
+            let ended = &ended;
             scope.spawn(move || {
                 while !ended.load(Ordering::Relaxed) {
                     served.fetch_add(usize::from(reader.read_set()), Ordering::Relaxed);
@@ -114,11 +120,12 @@ fn assert_readers_harm_no_others<C: Connection>(
 
 #[test]
 #[ignore = "measures latency or memory"]
-fn http_readers_of_a_large_set_harm_no_others() {
+fn http_readers_of_a_large_set_do_not_affect_other_clients() {
     let _serial = super::SERIAL.blocking_lock();
     let cluster = Cluster::start(NODES);
     cluster.ok(&["bucket", "create", "sets", "--kind", "set"]);
-    let (mut add, members) = (vec!["set", "add", "sets", "large"], members());
+    let mut add = vec!["set", "add", "sets", "large"];
+    let members = members();
     add.extend(members.iter().map(String::as_str));
     cluster.ok(&add);
     assert_readers_harm_no_others(cluster, TokenClient::new);
@@ -126,7 +133,7 @@ fn http_readers_of_a_large_set_harm_no_others() {
 
 #[test]
 #[ignore = "measures latency or memory"]
-fn redis_readers_of_a_large_set_harm_no_others() {
+fn redis_readers_of_a_large_set_do_not_affect_other_clients() {
     let _serial = super::SERIAL.blocking_lock();
     let (cluster, addresses) = Cluster::start_for_redis(NODES, |_| {});
     let mut client = RedisClient::connect(&addresses[0]);

@@ -36,7 +36,7 @@ fn load(cluster: &Cluster, phase: &str) -> LoadResult {
     let began = Instant::now();
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
-            let (result, cluster) = (&result, cluster);
+            let result = &result;
             scope.spawn(move || {
                 let agent = http();
                 for number in 0.. {
@@ -138,10 +138,15 @@ fn excess_requests_are_rejected_at_once_and_no_write_is_lost() {
     // off.
     let handed_off = wait_until(Duration::from_secs(60), || {
         let address = cluster.address(1);
-        let result = cluster.cli(&["status", "-o", "json", "--endpoint", &address]);
-        let result = result.expect(0).json();
-        let mut nodes = result["nodes"].as_array().expect("nodes").iter();
-        nodes.all(|node| node["hints"].as_array().is_none_or(Vec::is_empty))
+        let result = cluster
+            .cli(&["status", "-o", "json", "--endpoint", &address])
+            .expect(0)
+            .json();
+        result["nodes"]
+            .as_array()
+            .expect("nodes")
+            .iter()
+            .all(|node| node["hints"].as_array().is_none_or(Vec::is_empty))
     });
     assert!(handed_off, "hints are left");
 }

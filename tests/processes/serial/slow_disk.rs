@@ -26,7 +26,8 @@ fn load(cluster: &Cluster, stop: &AtomicBool) -> u64 {
         for client in 0..CLIENTS {
             let stored = &stored;
             scope.spawn(move || {
-                let (agent, value) = (http(), vec![b'v'; VALUE_BYTES]);
+                let agent = http();
+                let value = vec![b'v'; VALUE_BYTES];
                 for number in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         return;
@@ -44,7 +45,7 @@ fn load(cluster: &Cluster, stop: &AtomicBool) -> u64 {
 
 #[test]
 #[ignore = "measures latency or memory"]
-fn a_node_with_a_slow_disk_rejects_writes_and_is_named() {
+fn a_node_with_a_slow_disk_rejects_writes_and_is_reported() {
     let _serial = super::SERIAL.blocking_lock();
     let mut cluster = Cluster::init(3);
     let slow = cluster.dir().join("slow");

@@ -24,7 +24,8 @@ fn small_cache(_number: u16, server: &mut Command) {
 fn read_values(cluster: &Cluster, times: i64) {
     thread::scope(|scope| {
         for key in 0..CLIENTS {
-            let (agent, url) = (http(), cluster.url(1, "b", &key.to_string()));
+            let agent = http();
+            let url = cluster.url(1, "b", &key.to_string());
             scope.spawn(move || {
                 for _ in 0..times {
                     assert_eq!(agent.head(&url).call().unwrap().status(), 200);
@@ -59,7 +60,8 @@ fn preempted_reads_do_not_turn_prefetch_on() {
     });
     assert!(is_warm, "the node prefetches on an idle machine");
 
-    let (prefetches_before, block_reads_before) = (prefetches(), block_reads());
+    let prefetches_before = prefetches();
+    let block_reads_before = block_reads();
     let ended = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);

@@ -1,9 +1,10 @@
 //! The audit log: who did what, from where, and with which outcome.
 //!
-//! It has administrative requests, and authentication and authorization failures. All lines have
-//! the target [`TARGET`] and [bounded](bounded()) fields. Failures are rate-limited per process,
-//! because a process has one log. So are changes of buckets, at a much higher rate, because
-//! tenants can make them. Any other request that may have changed something is always logged.
+//! It records administrative requests, and authentication and authorization failures. All lines use
+//! the target [`TARGET`] and have [bounded](bounded()) fields. Failures are rate-limited per
+//! process, because a process has one log. Bucket changes are rate-limited too, because tenants can
+//! make them, but at a much higher rate. Any other request that may have changed something is
+//! always logged.
 
 mod operation;
 mod throttle;
@@ -30,7 +31,7 @@ pub enum Protocol {
     Http,
     /// The Redis frontend.
     Redis,
-    /// The protocol of nodes and of the Rust client.
+    /// The protocol used by nodes and the Rust client.
     Quic,
 }
 
@@ -70,11 +71,11 @@ impl Outcome {
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Actor<'a> {
-    /// The verified name of its credential. Never a token, or a name that the client only claims.
+    /// The verified credential name. Never a token, or a name that the client merely claims.
     pub credential: Option<&'a str>,
-    /// The remote address of its connection.
+    /// The client's IP address.
     pub address: Option<IpAddr>,
-    /// How it is connected.
+    /// The protocol of the client's connection.
     pub protocol: Protocol,
 }
 
@@ -121,18 +122,25 @@ impl<'a> Actor<'a> {
     pub fn request_rejected(self, request: &Request, rejection: &Rejection) {
         let outcome = outcome_of(rejection);
         if outcome == Outcome::Forbidden || operation::is_administrative(request) {
-            self.log(None, &Operation::of(request), outcome, Some(rejection));
+            self.log(
+                None,
+                &Operation::from_request(request),
+                outcome,
+                Some(rejection),
+            );
         }
     }
 
-    /// Begins the entry of an authorized request. Returns `None` unless it is administrative.
+    /// Starts the audit entry for an authorized request. Returns `None` unless the request is
+    /// administrative.
     #[inline]
     #[must_use]
     pub fn begin(self, request: &Request) -> Option<Entry> {
-        operation::is_administrative(request).then(|| self.entry(Operation::all_of(request)))
+        operation::is_administrative(request)
+            .then(|| self.entry(Operation::all_from_request(request)))
     }
 
-    /// Begins the entry of an administrative action that is not a [`Request`].
+    /// Starts the audit entry for an administrative action that is not a [`Request`].
     #[must_use]
     pub fn begin_action(self, action: &'static str) -> Entry {
         self.entry(vec![Operation::new(action)])
@@ -163,7 +171,7 @@ impl<'a> Actor<'a> {
             Outcome::Forbidden => "authorization failed",
             Outcome::Unauthenticated => "authentication failed",
         };
-        // The level of an event must be a constant.
+        // `tracing` requires a constant level, hence the macro.
         macro_rules! log_at {
             ($level:expr) => {
                 tracing::event!(
@@ -191,7 +199,7 @@ impl<'a> Actor<'a> {
     }
 }
 
-/// Logs that a QUIC peer did not complete its handshake, or was rejected in it.
+/// Logs that a QUIC peer's handshake failed or was rejected.
 pub fn handshake_failed(address: SocketAddr, reason: &str) {
     let actor = Actor {
         credential: None,
@@ -220,12 +228,12 @@ struct EntryFields {
     on_behalf_of: Option<String>,
     address: Option<IpAddr>,
     protocol: Protocol,
-    /// Empty once they are logged.
+    /// Empty once the entry has been logged.
     operations: Vec<Operation>,
 }
 
 impl Entry {
-    /// Adds the name of the token for which a gateway claims to act.
+    /// Records the name of the token on whose behalf a gateway claims to act.
     pub fn set_end_user(&mut self, name: Option<&str>) {
         self.0.on_behalf_of = name.map(bounded);
     }
@@ -237,7 +245,7 @@ impl Entry {
         self.0.operations.extend(changes);
     }
 
-    /// Logs the request with the outcome that its response shows.
+    /// Logs the request, deriving the outcome from its response.
     pub fn finish(mut self, response: &Response) {
         match response {
             Response::Explained(explained) => match explained.response() {
@@ -281,8 +289,8 @@ impl Drop for Entry {
     }
 }
 
-/// Truncates untrusted text for a log field, to 512 bytes after escaping and a final `…`. Log the
-/// result as a string, not with `%`, so that it is quoted and escaped.
+/// Truncates untrusted text for a log field to 512 bytes after escaping, plus a trailing `…`. Log
+/// the result as a string, not with `%`, so that it is quoted and escaped.
 #[must_use]
 pub fn bounded(text: impl Display) -> String {
     let mut field = BoundedField {

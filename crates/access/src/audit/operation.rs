@@ -1,4 +1,4 @@
-//! Describes requests for the audit log. Keys and values of clients never appear.
+//! Describes requests for the audit log. Client keys and values are never included.
 
 use std::fmt::Display;
 
@@ -40,7 +40,7 @@ pub(super) fn is_administrative(request: &Request) -> bool {
     }
 }
 
-/// The writes of a request to the cluster's metadata.
+/// Returns the request's writes to reserved (cluster metadata) buckets.
 fn reserved_keys(request: &Request) -> impl Iterator<Item = &KeyWrite> {
     let keys: &[KeyWrite] = match request {
         Request::Write(write) => &write.keys,
@@ -59,13 +59,13 @@ impl Operation {
         }
     }
 
-    fn on(mut self, resource: impl Display) -> Self {
+    fn with_resource(mut self, resource: impl Display) -> Self {
         self.resource = Some(bounded(resource));
         self
     }
 
-    /// Adds the members of a JSON object that are not null.
-    fn with(mut self, mut detail: Json) -> Self {
+    /// Sets the detail field to the non-null members of a JSON object.
+    fn with_detail(mut self, mut detail: Json) -> Self {
         if let Json::Object(members) = &mut detail {
             members.retain(|_, value| !value.is_null());
         }
@@ -73,36 +73,44 @@ impl Operation {
         self
     }
 
-    /// Adds the given properties, and the override if it is set.
+    /// Sets the detail field to the changed properties, plus `skip_unreachable_regions` if true.
     fn with_changes(self, changes: &PropertyChanges) -> Self {
         let mut detail = json!(changes);
         if !changes.skip_unreachable_regions {
             detail["skip_unreachable_regions"] = Json::Null;
         }
-        self.with(detail)
+        self.with_detail(detail)
     }
 
     /// All operations of an administrative request.
-    pub(super) fn all_of(request: &Request) -> Vec<Self> {
+    pub(super) fn all_from_request(request: &Request) -> Vec<Self> {
         match request {
-            Request::Write(_) => reserved_keys(request).map(Self::of_metadata).collect(),
-            _ => vec![Self::of(request)],
+            Request::Write(_) => reserved_keys(request)
+                .map(Self::from_metadata_write)
+                .collect(),
+            _ => vec![Self::from_request(request)],
         }
     }
 
     /// The first operation of any request.
-    pub(super) fn of(request: &Request) -> Self {
+    pub(super) fn from_request(request: &Request) -> Self {
         match request {
-            Request::Bucket(request) => Self::of_bucket(&request.action).on(&request.bucket),
-            Request::Repair(repair) => Self::new("partition.repair").on(repair.partition),
-            Request::Apply(layout) => Self::of_layout(layout),
-            Request::SetThrottle(rate) => {
-                Self::new("throttle.set").with(json!({ "bytes_per_second": rate }))
+            Request::Bucket(request) => {
+                Self::from_bucket_action(&request.action).with_resource(&request.bucket)
             }
-            Request::Revoke(revocations) => Self::new("certificate.revoke").on(revocations),
+            Request::Repair(repair) => {
+                Self::new("partition.repair").with_resource(repair.partition)
+            }
+            Request::Apply(layout) => Self::from_layout(layout),
+            Request::SetThrottle(rate) => {
+                Self::new("throttle.set").with_detail(json!({ "bytes_per_second": rate }))
+            }
+            Request::Revoke(revocations) => {
+                Self::new("certificate.revoke").with_resource(revocations)
+            }
             Request::Write(write) => match (reserved_keys(request).next(), write.keys.first()) {
-                (Some(key), _) => Self::of_metadata(key),
-                (None, Some(key)) => Self::new("write").on(&key.bucket),
+                (Some(key), _) => Self::from_metadata_write(key),
+                (None, Some(key)) => Self::new("write").with_resource(&key.bucket),
                 (None, None) => Self::new("write"),
             },
             _ => Operation {
@@ -112,7 +120,7 @@ impl Operation {
         }
     }
 
-    fn of_bucket(action: &BucketAction) -> Self {
+    fn from_bucket_action(action: &BucketAction) -> Self {
         match action {
             BucketAction::Show => Self::new("bucket.show"),
             BucketAction::Create(changes) => Self::new("bucket.create").with_changes(changes),
@@ -125,7 +133,7 @@ impl Operation {
         }
     }
 
-    fn of_layout(layout: &ApplyLayoutRequest) -> Self {
+    fn from_layout(layout: &ApplyLayoutRequest) -> Self {
         let detail = json!({
             "accept_loss": layout.accept_loss,
             "alterations": layout.alterations.len(),
@@ -133,20 +141,22 @@ impl Operation {
             "feature_level": layout.feature_level,
             "override_buckets": layout.override_buckets,
             // Members are sorted by name, so truncation affects this list first.
-            "target_nodes": Vec::from_iter(layout.nodes.iter().map(|node| &node.name)),
+            "target_nodes": layout.nodes.iter().map(|node| &node.name).collect::<Vec<_>>(),
         });
-        Self::new("layout.apply").on(layout.version).with(detail)
+        Self::new("layout.apply")
+            .with_resource(layout.version)
+            .with_detail(detail)
     }
 
-    fn of_metadata(key: &KeyWrite) -> Self {
+    fn from_metadata_write(key: &KeyWrite) -> Self {
         let action = match key.action {
             Action::Delete => "metadata.delete",
             _ => "metadata.write",
         };
-        Self::new(action).on(format_args!("{}/{}", key.bucket, key.key))
+        Self::new(action).with_resource(format_args!("{}/{}", key.bucket, key.key))
     }
 
-    fn of_credential(action: &'static str, credential: &Credential) -> Self {
+    fn from_credential(action: &'static str, credential: &Credential) -> Self {
         let Credential {
             kind,
             grant,
@@ -160,22 +170,25 @@ impl Operation {
             "roles": grant.roles,
             "scope": (!grant.buckets.is_empty()).then_some(&grant.buckets),
         });
-        Self::new(action).on(&credential.name).with(detail)
+        Self::new(action)
+            .with_resource(&credential.name)
+            .with_detail(detail)
     }
 }
 
 /// The differences between the `stored` versions of the access table and what a request writes.
 pub(super) fn credential_changes(request: &Request, stored: &[impl AsRef<[u8]>]) -> Vec<Operation> {
-    let is_table = |key: &&KeyWrite| key.bucket == CLUSTER_BUCKET && key.key == ACCESS_KEY;
-    let new = match reserved_keys(request).find(is_table).map(|key| &key.action) {
-        Some(Action::Put(values)) => merged(values.iter().map(|new| &new.value.data)),
+    let table_write =
+        reserved_keys(request).find(|key| key.bucket == CLUSTER_BUCKET && key.key == ACCESS_KEY);
+    let new = match table_write.map(|key| &key.action) {
+        Some(Action::Put(values)) => merge_versions(values.iter().map(|new| &new.value.data)),
         Some(Action::Delete) => AccessTable::default(),
         _ => return Vec::new(),
     };
-    differences(&merged(stored.iter()), &new)
+    diff_tables(&merge_versions(stored.iter()), &new)
 }
 
-fn merged(versions: impl Iterator<Item = impl AsRef<[u8]>>) -> AccessTable {
+fn merge_versions(versions: impl Iterator<Item = impl AsRef<[u8]>>) -> AccessTable {
     let mut table = AccessTable::default();
     for version in versions {
         table.merge(AccessTable::decode(version.as_ref()).unwrap_or_default());
@@ -183,8 +196,9 @@ fn merged(versions: impl Iterator<Item = impl AsRef<[u8]>>) -> AccessTable {
     table
 }
 
-fn differences(old: &AccessTable, new: &AccessTable) -> Vec<Operation> {
-    let (old, new) = (old.entries(), new.entries());
+fn diff_tables(old: &AccessTable, new: &AccessTable) -> Vec<Operation> {
+    let old = old.entries();
+    let new = new.entries();
     let changed = new.iter().filter_map(|(key, credential)| {
         let action = match old.get(key) {
             Some(before) if before == credential => return None,
@@ -192,10 +206,12 @@ fn differences(old: &AccessTable, new: &AccessTable) -> Vec<Operation> {
             Some(before) if before.revoked_s.is_none() => "credential.update",
             _ => "credential.create",
         };
-        Some(Operation::of_credential(action, credential))
+        Some(Operation::from_credential(action, credential))
     });
-    let removed = old.iter().filter(|(key, _)| !new.contains_key(*key));
-    let removed = removed.map(|(_, old)| Operation::of_credential("credential.remove", old));
+    let removed = old
+        .iter()
+        .filter(|(key, _)| !new.contains_key(*key))
+        .map(|(_, old)| Operation::from_credential("credential.remove", old));
     changed.chain(removed).collect()
 }
 
@@ -207,16 +223,20 @@ mod tests {
     use crate::Grant;
 
     fn names(operations: Vec<Operation>) -> Vec<String> {
-        let name = |one: Operation| format!("{} {}", one.action, one.resource.unwrap());
-        operations.into_iter().map(name).collect()
+        operations
+            .into_iter()
+            .map(|operation| format!("{} {}", operation.action, operation.resource.unwrap()))
+            .collect()
     }
 
     #[test]
     fn only_writes_of_metadata_are_administrative() {
         let delete = |buckets: &[&str]| {
-            let delete = |bucket: &&str| KeyWrite::new(*bucket, "k", Action::Delete);
             Request::Write(Write {
-                keys: buckets.iter().map(delete).collect(),
+                keys: buckets
+                    .iter()
+                    .map(|bucket| KeyWrite::new(*bucket, "k", Action::Delete))
+                    .collect(),
                 options: Options::default(),
             })
         };
@@ -224,13 +244,13 @@ mod tests {
         let mixed = delete(&["b", CLUSTER_BUCKET]);
         assert!(is_administrative(&mixed));
         assert_eq!(
-            names(Operation::all_of(&mixed)),
+            names(Operation::all_from_request(&mixed)),
             ["metadata.delete quorate.cluster/k"]
         );
     }
 
     #[test]
-    fn a_replaced_token_is_noticed_although_its_entry_looks_the_same() {
+    fn replaced_token_with_identical_entry_is_logged() {
         let [old, new] = [1, 2].map(|random| {
             let mut table = AccessTable::default();
             table
@@ -238,9 +258,9 @@ mod tests {
                 .unwrap();
             table
         });
-        assert!(differences(&old, &old).is_empty());
+        assert!(diff_tables(&old, &old).is_empty());
         assert_eq!(
-            names(differences(&old, &new)),
+            names(diff_tables(&old, &new)),
             ["credential.create shop", "credential.remove shop"]
         );
     }

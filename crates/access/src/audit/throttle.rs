@@ -11,32 +11,34 @@ use crate::has_all_roles;
 
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// The lines per source, class and window.
+/// The maximum number of lines per source, class and window.
 const LINES_MAX: u64 = 10;
 
-/// The same for bucket changes that may have taken effect.
+/// Replaces [`LINES_MAX`] for bucket changes that may have taken effect.
 const CHANGE_LINES_MAX: u64 = 1_000;
 
-/// The sources per class and window. Further ones share the default [`AuditThrottleKey`].
+/// The maximum number of sources per class and window. Additional sources share the default
+/// [`AuditThrottleKey`].
 const SOURCES_MAX: usize = 128;
 
-/// Further sources of a credential count as one, so that it cannot displace other credentials.
+/// Beyond this limit, a credential's sources count as one, so that it cannot displace other
+/// credentials.
 const CREDENTIAL_SOURCES_MAX: usize = 8;
 
-/// Classes have separate limits. So handshakes from forged addresses hide no wrong tokens, and
-/// anonymous clients hide no failures of credentials.
+/// Each class has its own limit, so that handshakes from spoofed addresses cannot suppress
+/// invalid-token lines, and anonymous clients cannot suppress the failures of known credentials.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct ThrottleClass {
     protocol: Protocol,
     outcome: Outcome,
     has_credential: bool,
-    /// The action of a bucket change, so that a flood of creations hides no drop.
+    /// The action of a bucket change, so that a flood of bucket creations cannot suppress a drop.
     change: Option<&'static str>,
 }
 
 impl ThrottleClass {
-    /// `None` if the line is never suppressed.
-    fn of(actor: Actor<'_>, action: &'static str, outcome: Outcome) -> Option<ThrottleClass> {
+    /// Classifies a line. Returns `None` if the line is never suppressed.
+    fn classify(actor: Actor<'_>, action: &'static str, outcome: Outcome) -> Option<ThrottleClass> {
         let is_change = matches!(outcome, Outcome::Ok | Outcome::Unknown);
         let is_exempt =
             !action.starts_with("bucket.") || actor.credential.is_some_and(has_all_roles);
@@ -62,7 +64,7 @@ struct AuditThrottleKey {
 }
 
 impl AuditThrottleKey {
-    fn of(actor: Actor<'_>, on_behalf_of: Option<&str>) -> AuditThrottleKey {
+    fn new(actor: Actor<'_>, on_behalf_of: Option<&str>) -> AuditThrottleKey {
         AuditThrottleKey {
             credential: actor.credential.map(bounded),
             on_behalf_of: on_behalf_of.map(str::to_owned),
@@ -92,7 +94,8 @@ impl Window {
         if class.has_credential && !sources.contains_key(&source) {
             let own = sources.keys().filter(|s| s.credential == source.credential);
             if own.count() >= CREDENTIAL_SOURCES_MAX {
-                (source.on_behalf_of, source.network) = (None, None);
+                source.on_behalf_of = None;
+                source.network = None;
             }
         }
         if sources.len() >= SOURCES_MAX && !sources.contains_key(&source) {
@@ -112,7 +115,7 @@ impl Window {
     }
 }
 
-fn current() -> MutexGuard<'static, Window> {
+fn lock_current_window() -> MutexGuard<'static, Window> {
     static CURRENT: Mutex<Window> = Mutex::new(Window::EMPTY);
     CURRENT.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -124,10 +127,10 @@ pub(super) fn allows(
     action: &'static str,
     outcome: Outcome,
 ) -> bool {
-    let Some(class) = ThrottleClass::of(actor, action, outcome) else {
+    let Some(class) = ThrottleClass::classify(actor, action, outcome) else {
         return true;
     };
-    let mut window = current();
+    let mut window = lock_current_window();
     if !window.has_timer {
         // The counts must be logged even if no further failure follows. The timer is a thread,
         // because the window outlives the runtime of any one node.
@@ -137,12 +140,12 @@ pub(super) fn allows(
         });
         window.has_timer = timer.is_ok();
     }
-    window.count(class, AuditThrottleKey::of(actor, on_behalf_of))
+    window.count(class, AuditThrottleKey::new(actor, on_behalf_of))
 }
 
 /// Logs how many lines were suppressed, and resets the rate limit. Call it before the process ends.
 pub fn flush() {
-    let window = std::mem::replace(&mut *current(), Window::EMPTY);
+    let window = std::mem::replace(&mut *lock_current_window(), Window::EMPTY);
     for (class, source, suppressed) in window.suppressed() {
         tracing::warn!(
             target: TARGET,
@@ -162,31 +165,37 @@ pub fn flush() {
 mod tests {
     use super::*;
 
-    fn fail(window: &mut Window, credential: Option<&str>, address: IpAddr) -> bool {
+    fn count_auth_failure(window: &mut Window, credential: Option<&str>, address: IpAddr) -> bool {
         let actor = Actor {
             credential,
             address: Some(address),
             protocol: Protocol::Http,
         };
-        let class = ThrottleClass::of(actor, "authenticate", Outcome::Unauthenticated);
-        window.count(class.unwrap(), AuditThrottleKey::of(actor, None))
+        let class = ThrottleClass::classify(actor, "authenticate", Outcome::Unauthenticated);
+        window.count(class.unwrap(), AuditThrottleKey::new(actor, None))
     }
 
     #[test]
-    fn one_flooder_hides_nobody_else() {
+    fn flooding_source_does_not_suppress_other_sources() {
         let mut window = Window::EMPTY;
         for host in 0..1_000_u16 {
             let is_logged = u64::from(host) < LINES_MAX;
             let same_network = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]);
-            assert_eq!(fail(&mut window, None, same_network), is_logged);
+            assert_eq!(
+                count_auth_failure(&mut window, None, same_network),
+                is_logged
+            );
             let is_logged = u64::from(host) < CREDENTIAL_SOURCES_MAX as u64 + LINES_MAX;
             let anywhere = IpAddr::V4(u32::from(host).into());
-            assert_eq!(fail(&mut window, Some("shop"), anywhere), is_logged);
+            assert_eq!(
+                count_auth_failure(&mut window, Some("shop"), anywhere),
+                is_logged
+            );
         }
         let other = IpAddr::V4(1_u32.into());
-        assert!(fail(&mut window, None, other));
-        assert!(fail(&mut window, Some("importer"), other));
-        let counts = Vec::from_iter(window.suppressed().map(|(_, _, count)| count));
+        assert!(count_auth_failure(&mut window, None, other));
+        assert!(count_auth_failure(&mut window, Some("importer"), other));
+        let counts: Vec<_> = window.suppressed().map(|(_, _, count)| count).collect();
         assert_eq!(counts, [990, 982]);
     }
 
@@ -194,11 +203,17 @@ mod tests {
     fn many_addresses_are_counted_in_bounded_memory() {
         let mut window = Window::EMPTY;
         let addresses = (0..10_000_u32).map(|bits| IpAddr::V4(bits.into()));
-        let logged = addresses.filter(|ip| fail(&mut window, None, *ip)).count();
+        let logged = addresses
+            .filter(|ip| count_auth_failure(&mut window, None, *ip))
+            .count();
         let suppressed: u64 = window.suppressed().map(|(_, _, count)| count).sum();
         assert_eq!(logged as u64 + suppressed, 10_000);
         let sources: usize = window.counts.values().map(BTreeMap::len).sum();
         assert_eq!(sources, SOURCES_MAX + 1);
-        assert!(fail(&mut window, Some("shop"), IpAddr::V4(1_u32.into())));
+        assert!(count_auth_failure(
+            &mut window,
+            Some("shop"),
+            IpAddr::V4(1_u32.into())
+        ));
     }
 }

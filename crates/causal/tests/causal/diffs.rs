@@ -24,8 +24,8 @@ fn intervals() -> impl Strategy<Value = DotSet> {
 /// both point updates and merges in a single pass.
 fn delta() -> impl Strategy<Value = Record> {
     let payload = prop::sample::select(vec![NO_DATA, b"data"]);
-    let sibling = (dot(), payload, prop::option::of(1..4u64));
-    let sibling = sibling.prop_map(|(dot, payload, end_ms)| Sibling {
+    let expiry_ms = prop::option::of(1..4u64);
+    let sibling = (dot(), payload, expiry_ms).prop_map(|(dot, payload, end_ms)| Sibling {
         range: DotRange::single(dot),
         payload: payload.into(),
         expiry: Expiry::first(end_ms),
@@ -35,8 +35,10 @@ fn delta() -> impl Strategy<Value = Record> {
 
 /// The siblings of `record` of which `other` has no identical copy.
 fn only_in(record: &Record, other: &Record) -> Vec<Sibling> {
-    let live = record.live().iter();
-    live.filter(|s| !other.live().contains(s))
+    record
+        .live()
+        .iter()
+        .filter(|s| !other.live().contains(s))
         .cloned()
         .collect()
 }
@@ -58,10 +60,13 @@ proptest! {
         mut own in intervals(),
         mut seen in intervals(),
     ) {
-        let (mut record, mut snapshot, mut joined) = (Record::new(), Record::new(), Record::new());
+        let mut record = Record::new();
+        let mut snapshot = Record::new();
+        let mut joined = Record::new();
         for (incoming, takes_snapshot) in steps {
             seen.join(&own);
-            let (before, mut expected) = (record.clone(), record.clone());
+            let before = record.clone();
+            let mut expected = record.clone();
             let (outcome, mut diff) = record.admit_with_diff(&incoming, &own, &seen);
             prop_assert_eq!(outcome, expected.admit(&incoming, &own, &seen));
             prop_assert_eq!(&record, &expected);
@@ -86,7 +91,9 @@ proptest! {
 
     #[test]
     fn merges_of_any_size_keep_the_live_dots_in_order(deltas in vec(delta(), 1..10)) {
-        let (mut record, mut live, mut removed) = (Record::new(), BTreeSet::new(), DotSet::new());
+        let mut record = Record::new();
+        let mut live = BTreeSet::new();
+        let mut removed = DotSet::new();
         for delta in deltas {
             let before = live.clone();
             removed.join(delta.tombstones());

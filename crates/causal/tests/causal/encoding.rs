@@ -285,10 +285,8 @@ fn the_encoding_of_record_format_3_does_not_change() {
     let tombstones: DotSet = [dot(1, 3)].into_iter().collect();
     let record =
         |values: u64| Record::from_parts((0..values).map(value).collect(), tombstones.clone());
-    let (one, two) = (
-        "00000000000000000000000000000001",
-        "00000000000000000000000000000002",
-    );
+    let one = "00000000000000000000000000000001";
+    let two = "00000000000000000000000000000002";
     // Each counter is 3 greater than the previous one, with 1 more counter in its range, and 0 or 1
     // bytes of payload.
     let ten = "0a".to_owned() + "c80101" + "00" + &"030101030100".repeat(4) + "030101";
@@ -326,11 +324,13 @@ fn the_encoding_of_record_format_3_does_not_change() {
 /// 15 items of two actors with the same expiry time, and the expiry time of their collection.
 fn expiring_collection() -> Record {
     let name = ExpiryTime::new(Some(300));
-    let mut live = Vec::from_iter((0..16).map(|i| Sibling {
-        range: DotRange::single(dot(1 + u128::from(i / 10), 1 + i % 10)),
-        payload: Bytes::from_static(b"ab"),
-        expiry: Expiry::of_item(name),
-    }));
+    let mut live: Vec<_> = (0..16)
+        .map(|i| Sibling {
+            range: DotRange::single(dot(1 + u128::from(i / 10), 1 + i % 10)),
+            payload: Bytes::from_static(b"ab"),
+            expiry: Expiry::of_item(name),
+        })
+        .collect();
     live[15].payload = Bytes::new();
     live[15].expiry = Expiry::of_value(name, name, 200);
     Record::from_parts(live, DotSet::new())
@@ -339,7 +339,9 @@ fn expiring_collection() -> Record {
 #[test]
 fn the_encoding_of_record_format_4_does_not_change() {
     // The next counter, none before it, twice the payload length, plus 1 if an expiry follows.
-    let (first, repeated, shared) = ("01000500ad02", "010004", "01000100ad0200ad02c801");
+    let first = "01000500ad02";
+    let repeated = "010004";
+    let shared = "01000100ad0200ad02c801";
     let ten = format!("{:032x}0a{first}{}", 1, repeated.repeat(9));
     let six = format!("{:032x}06{}{shared}", 2, repeated.repeat(5));
     let golden = format!("0410{ten}{six}00{}", "6162".repeat(15));

@@ -23,7 +23,8 @@ fn both(base: u64, pairs: &[(u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
     let mut intervals = IntervalSet::default();
     let mut plain = BTreeSet::new();
     for &(first, last) in pairs {
-        let (first, last) = (base + first, base + last);
+        let first = base + first;
+        let last = base + last;
         let before = plain.len();
         plain.extend(first..=last);
         assert_eq!(intervals.insert(first, last), plain.len() > before);
@@ -45,7 +46,7 @@ fn check(base: u64, intervals: &IntervalSet, plain: &BTreeSet<u64>) {
             .iter()
             .flat_map(|(f, l)| f..=l)
             .collect::<Vec<_>>(),
-        Vec::from_iter(plain.clone())
+        plain.iter().copied().collect::<Vec<_>>()
     );
     assert_eq!(intervals.max(), plain.last().copied());
     assert_eq!(intervals.is_empty(), plain.is_empty());
@@ -136,7 +137,8 @@ proptest! {
         }
         let actors: BTreeSet<Actor> = union.iter().map(|d| d.actor).collect();
         prop_assert_eq!(set.actors(), actors.len());
-        prop_assert_eq!(set.iter().map(|(a, _)| a).collect::<Vec<_>>(), Vec::from_iter(actors));
+        let listed: Vec<Actor> = set.iter().map(|(actor, _)| actor).collect();
+        prop_assert_eq!(listed, actors.into_iter().collect::<Vec<_>>());
         prop_assert_eq!(set.is_empty(), union.is_empty());
     }
 }
@@ -201,7 +203,9 @@ proptest::proptest! {
                 .for_each(|(first, more)| _ = set.insert(offset + first, offset + first + more));
             set
         };
-        let (mut at_once, mut each, removed) = (set(&added), set(&added), set(&removed));
+        let mut at_once = set(&added);
+        let mut each = set(&added);
+        let removed = set(&removed);
         let shrank = removed
             .iter()
             .fold(false, |any, (first, last)| any | each.remove(first, last));

@@ -51,8 +51,10 @@ proptest! {
     #[test]
     fn the_changed_pages_are_enough_to_store_the_set(old in intervals(300), new in intervals(500)) {
         let mut model = set_of(&old);
-        let rows = model.iter().map(|(actor, all)| ((actor, u64::MAX), all.encode().to_vec()));
-        let mut rows: BTreeMap<PageId, Vec<u8>> = rows.collect();
+        let mut rows: BTreeMap<PageId, Vec<u8>> = model
+            .iter()
+            .map(|(actor, all)| ((actor, u64::MAX), all.encode().to_vec()))
+            .collect();
         let mut paged = load(&rows);
         for (i, (actor, first, last)) in new.into_iter().enumerate() {
             let is_new = paged.insert_interval(Actor(actor), first, last);
@@ -78,9 +80,11 @@ proptest! {
         b in intervals(100),
         asked in intervals(50),
     ) {
-        let (mut paged, plain) = (PagedDotSet::default(), set_of(&b));
+        let mut paged = PagedDotSet::default();
+        let plain = set_of(&b);
         paged.join(&set_of(&a));
-        let (union, model) = (Union(&paged, &plain), set_of(&[a, b].concat()));
+        let union = Union(&paged, &plain);
+        let model = set_of(&[a, b].concat());
         for (actor, first, last) in asked.iter().copied() {
             let covers = model.covers_interval(Actor(actor), first, last);
             prop_assert_eq!(union.covers_interval(Actor(actor), first, last), covers);

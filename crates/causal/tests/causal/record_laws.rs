@@ -99,13 +99,14 @@ impl ModeledRecord {
         self.written.extend(&incoming.written);
         self.removed.extend(&incoming.removed);
 
-        let (was, is) = (before.live(), self.live());
+        let was = before.live();
+        let is = self.live();
         assert_eq!(
-            BTreeSet::from_iter(change.added.iter().copied()),
+            change.added.iter().copied().collect::<BTreeSet<_>>(),
             &is - &was
         );
         assert_eq!(
-            BTreeSet::from_iter(change.removed.iter().copied()),
+            change.removed.iter().copied().collect::<BTreeSet<_>>(),
             &was - &is
         );
         assert_eq!(
@@ -202,7 +203,7 @@ impl World {
         });
         let written: BTreeSet<Dot> = put.iter().map(|s| s.range.dot).collect();
         let delta = ModeledRecord {
-            record: Record::of_write(&context, put),
+            record: Record::from_write(&context, put),
             written: written.clone(),
             removed,
         };
@@ -299,7 +300,7 @@ impl World {
         let live: Vec<Dot> = record.live().iter().map(|s| s.range.dot).collect();
         assert_eq!(
             live,
-            Vec::from_iter(account.live()),
+            account.live().into_iter().collect::<Vec<_>>(),
             "the live dots are the written dots without the removed ones"
         );
         for sibling in record.live() {
@@ -445,7 +446,7 @@ proptest! {
         for replies in records.windows(2).chain(records.windows(3)) {
             let merged = replies.iter().fold(Record::new(), |all, one| join(&all, one));
             for stale in replies {
-                let repair = merged.repair_of(stale, replies.iter().copied());
+                let repair = merged.read_repair_for(stale, replies.iter().copied());
                 prop_assert_eq!(plain(&join(stale, &repair)), plain(&merged));
                 prop_assert_eq!(repair.is_empty(), merged.missing_in(stale).is_empty());
                 for reply in replies.iter().filter(|reply| reply.is_self_contained()) {
@@ -469,7 +470,7 @@ proptest! {
             prop_assert_eq!(&*dots, &live, "two sets of dots have the same digest");
         }
         let digests = dots_of.len();
-        prop_assert_eq!(digests, BTreeSet::from_iter(dots_of.into_values()).len());
+        prop_assert_eq!(digests, dots_of.into_values().collect::<BTreeSet<_>>().len());
     }
 
     #[test]
@@ -523,7 +524,7 @@ fn sibling(range: DotRange) -> Sibling {
 fn the_flag_is_rejected_without_values_or_without_tombstones() {
     let range = Replica::new(Actor(1)).next_dot();
     let value = Record::from_parts(vec![sibling(range)], DotSet::new());
-    let tombstone = Record::of_write(&value.context(), None);
+    let tombstone = Record::from_write(&value.context(), None);
     for record in [value, tombstone] {
         let mut bytes = record.encode().to_vec();
         assert!(!record.into_self_contained().is_self_contained());
@@ -545,7 +546,7 @@ fn a_million_overwrites_leave_one_tombstone_interval_for_each_restart() {
             let dot = Dot { actor, counter };
             let value = sibling(cache.range(b"key", dot));
             cache.insert(b"key", dot);
-            record.merge(&Record::of_write(&record.context(), Some(value)));
+            record.merge(&Record::from_write(&record.context(), Some(value)));
         }
     }
     assert_eq!(record.live().len(), 1);

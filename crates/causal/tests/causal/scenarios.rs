@@ -50,13 +50,13 @@ impl Replica {
             payload: value.into(),
             expiry: Expiry::default(),
         };
-        let delta = Record::of_write(context, Some(written));
+        let delta = Record::from_write(context, Some(written));
         self.record.merge(&delta);
         delta
     }
 
     fn delete(&mut self, context: &Context) -> Record {
-        let delta = Record::of_write(context, None);
+        let delta = Record::from_write(context, None);
         self.record.merge(&delta);
         delta
     }
@@ -227,7 +227,8 @@ fn alternating_writers_leave_few_tombstone_intervals() {
 
 #[test]
 fn a_removed_value_does_not_come_back_with_a_late_copy() {
-    let (mut a, mut b) = (Replica::new(1), Replica::new(2));
+    let mut a = Replica::new(1);
+    let mut b = Replica::new(2);
     let late = a.put(&Context::default(), "v");
     let read = a.record.context();
     let delete = a.delete(&read);
@@ -260,7 +261,8 @@ fn the_first_dot_range_of_a_new_actor_has_one_dot() {
 
 #[test]
 fn a_lost_record_does_not_extend_the_next_dot_range() {
-    let (mut a, mut b) = (Replica::new(1), Replica::new(2));
+    let mut a = Replica::new(1);
+    let mut b = Replica::new(2);
     let first = a.put(&Context::default(), "first");
     a.serve_other_keys(5);
     let second = a.put(&first.context(), "second");
@@ -338,7 +340,8 @@ fn two_payloads_with_one_dot_merge_equally_in_any_order() {
         };
         Record::from_parts(vec![sibling], Default::default())
     };
-    let (one, other) = (of(b"one", 4), of(b"other", 2));
+    let one = of(b"one", 4);
+    let other = of(b"other", 2);
     let mut forth = one.clone();
     let change = forth.merge(&other);
     let mut back = other.clone();
@@ -501,7 +504,8 @@ fn millions_of_tombstone_intervals_are_merged_and_purged() {
         });
         Record::from_parts(Vec::new(), dots.collect())
     };
-    let (mut record, other) = (every_fourth(1), every_fourth(3));
+    let mut record = every_fourth(1);
+    let other = every_fourth(3);
     record.admit(&other, &DotSet::new(), &DotSet::new());
     assert_eq!(record.tombstones().interval_count(), 4_000_000);
     assert!(record.purge(other.tombstones()));

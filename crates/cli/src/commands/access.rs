@@ -101,7 +101,7 @@ impl CreateArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let grant = self.grant.grant();
         if grant.roles.is_empty() {
-            return Err(no_role());
+            return Err(missing_role_error());
         }
         let now_s = now_s();
         let expires_s = self
@@ -111,7 +111,7 @@ impl CreateArgs {
         rand::rng().fill_bytes(&mut random);
         let token = runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            change(&client, |table| {
+            update_table(&client, |table| {
                 table.add_token(&self.name, grant.clone(), now_s, expires_s, random)
             })
             .await
@@ -134,7 +134,7 @@ impl ListArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         let (table, _) = runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            read(&client.for_commands()).await
+            read_table(&client.for_commands()).await
         })?;
         let now_s = now_s();
         let mut credentials = table.all();
@@ -145,20 +145,13 @@ impl ListArgs {
         let columns = ["NAME", "KIND", "ROLES", "BUCKETS", "ROLES EXPIRE", "STATE"];
         let mut rows = output::table(&columns);
         for credential in credentials {
-            rows.add_row(row(credential, now_s));
+            rows.add_row(credential_row(credential, now_s));
         }
         output::lines(&rows.trim_fmt())
     }
 }
 
-fn row(credential: &Credential, now_s: u64) -> [String; 6] {
-    let list = |items: Vec<String>, none: &str| {
-        if items.is_empty() {
-            none.to_owned()
-        } else {
-            items.join(",")
-        }
-    };
+fn credential_row(credential: &Credential, now_s: u64) -> [String; 6] {
     let Grant { roles, buckets } = &credential.grant;
     let expires = credential.expires_s.map_or("never".to_owned(), |s| {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(s)).to_string()
@@ -171,8 +164,8 @@ fn row(credential: &Credential, now_s: u64) -> [String; 6] {
     [
         credential.name.clone(),
         credential.kind.name().to_owned(),
-        list(roles.iter().map(Role::to_string).collect(), "none"),
-        list(
+        join_or(roles.iter().map(Role::to_string).collect(), "none"),
+        join_or(
             buckets.iter().map(BucketPattern::to_string).collect(),
             "all",
         ),
@@ -181,8 +174,17 @@ fn row(credential: &Credential, now_s: u64) -> [String; 6] {
     ]
 }
 
-/// The failure of a command that was given no role.
-pub(crate) fn no_role() -> Failure {
+/// Joins `items` with commas, or returns `placeholder` if there are none.
+fn join_or(items: Vec<String>, placeholder: &str) -> String {
+    if items.is_empty() {
+        placeholder.to_owned()
+    } else {
+        items.join(",")
+    }
+}
+
+/// Returns the usage error for a missing `--role`.
+pub(crate) fn missing_role_error() -> Failure {
     let names = Role::ALL.map(Role::name).join(", ");
     Failure::Usage(format!("at least one --role is required: {names}"))
 }
@@ -192,45 +194,45 @@ pub(crate) fn now_s() -> u64 {
     now.map_or(0, |since| since.as_secs())
 }
 
-/// Reads the credentials, and the context to replace them.
-pub(crate) async fn read(client: &Client) -> Result<(AccessTable, Option<Context>), Failure> {
-    read_from(client, Quorum::Local).await
+/// Reads the access table, and returns it with the causal context needed to overwrite it.
+pub(crate) async fn read_table(client: &Client) -> Result<(AccessTable, Option<Context>), Failure> {
+    read_table_with_quorum(client, Quorum::Local).await
 }
 
-/// Like [`read`], with this quorum.
-pub(crate) async fn read_from(
+/// Like [`read_table`], but with an explicit read quorum.
+pub(crate) async fn read_table_with_quorum(
     client: &Client,
     quorum: Quorum,
 ) -> Result<(AccessTable, Option<Context>), Failure> {
     // Fallbacks may not have the table, so only primaries count.
     let bucket = client.bucket(CLUSTER_BUCKET);
     let found = bucket.get(ACCESS_KEY).r(quorum).pr(quorum).await;
-    let Some(found) = found.map_err(|error| Failure::of_request(&error))? else {
+    let Some(found) = found.map_err(|error| Failure::from_client_error(&error))? else {
         return Ok((AccessTable::default(), None));
     };
     let mut table = AccessTable::default();
     for sibling in &found.siblings {
-        // An invalid version must not block all further changes. The next one replaces it.
+        // An invalid sibling must not block all future updates. The next update overwrites it.
         match AccessTable::decode(&sibling.value.data) {
             Ok(version) => table.merge(version),
-            Err(why) => output::remark(&format!("{why}; ignoring this version")),
+            Err(error) => output::remark(&format!("{error}; ignoring this version")),
         }
     }
     let revoked = client
         .revocations()
         .await
-        .map_err(|error| Failure::of_request(&error))?;
+        .map_err(|error| Failure::from_client_error(&error))?;
     table.mark_revoked(&revoked, now_s());
     Ok((table, Some(found.context)))
 }
 
-/// Changes the credentials that the cluster stores.
-pub(crate) async fn change<T>(
+/// Applies `change` to the cluster's access table, and writes the table back if it was modified.
+pub(crate) async fn update_table<T>(
     client: &Client,
     change: impl FnOnce(&mut AccessTable) -> Result<T, String>,
 ) -> Result<T, Failure> {
     let client = client.for_commands();
-    let (mut table, context) = read(&client).await?;
+    let (mut table, context) = read_table(&client).await?;
     let before = table.clone();
     let result = change(&mut table).map_err(Failure::new)?;
     if table != before {
@@ -240,7 +242,8 @@ pub(crate) async fn change<T>(
             .content_type("application/json")
             .pw(Quorum::Local)
             .context(context);
-        put.await.map_err(|error| Failure::of_request(&error))?;
+        put.await
+            .map_err(|error| Failure::from_client_error(&error))?;
     }
     Ok(result)
 }

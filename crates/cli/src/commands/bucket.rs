@@ -5,7 +5,7 @@ use quorate_client::internal::rejection;
 use quorate_client::{Client, Error};
 use quorate_protocol::{
     BucketAction, BucketDescription, BucketDocument, Consistency, PROPERTIES, PropertyChanges,
-    Rejection, SupersededGenerations, ttl_text,
+    Rejection, SupersededGenerations, format_ttl,
 };
 use quorate_ring::{Layout, Replication, is_user_keyspace_name};
 use serde_json::json;
@@ -214,14 +214,16 @@ impl BucketArgs {
                     || changes.consistency == Some(Consistency::Linearizable);
                 let bucket = runtime::block_on(async {
                     let client = change.cluster.connect().await?;
-                    let created = client.bucket(change.bucket);
-                    let created = created.manage(BucketAction::Create(changes)).await;
-                    let created = created.map_err(|error| match rejection(&error) {
-                        Some(Rejection::Unavailable { .. }) if needs_all_nodes => {
-                            Failure::new(format!("{NEEDS_ALL_NODES}; check `quorate status`"))
-                        }
-                        _ => Failure::of_request(&error),
-                    })?;
+                    let created = client
+                        .bucket(change.bucket)
+                        .manage(BucketAction::Create(changes))
+                        .await
+                        .map_err(|error| match rejection(&error) {
+                            Some(Rejection::Unavailable { .. }) if needs_all_nodes => {
+                                Failure::new(format!("{NEEDS_ALL_NODES}; check `quorate status`"))
+                            }
+                            _ => Failure::from_client_error(&error),
+                        })?;
                     for warning in linearizable_warnings(&created, &client.layout()) {
                         output::remark(&warning);
                     }
@@ -250,15 +252,17 @@ impl BucketArgs {
                             &describe_existing(&client, &change.bucket).await?,
                         )?;
                     }
-                    let updated = client.bucket(change.bucket);
-                    let updated = updated.manage(BucketAction::Update(changes)).await;
+                    let updated = client
+                        .bucket(change.bucket)
+                        .manage(BucketAction::Update(changes))
+                        .await;
                     updated.map_err(|error| match rejection(&error) {
                         Some(Rejection::Unavailable { regions, .. })
                             if !regions.is_empty() && !skip_unreachable_regions =>
                         {
                             Failure::new(error.message(Some(UNREACHABLE_REGION_HINT)))
                         }
-                        _ => not_found(error),
+                        _ => bucket_failure(error),
                     })
                 })?;
                 show(&bucket, format)
@@ -293,7 +297,7 @@ impl DropArgs {
         let bucket = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let dropped = client.bucket(self.bucket).manage(BucketAction::Drop).await;
-            dropped.map_err(not_found)
+            dropped.map_err(bucket_failure)
         })?;
         match format {
             Format::Json => output::json(&BucketDocument::from(&bucket)),
@@ -304,15 +308,18 @@ impl DropArgs {
 
 /// Describes a bucket, and fails if it does not exist. Nodes return the defaults for any name.
 async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescription, Failure> {
-    let bucket = client.bucket(name).manage(BucketAction::Show).await;
-    let bucket = bucket.map_err(not_found)?;
+    let bucket = client
+        .bucket(name)
+        .manage(BucketAction::Show)
+        .await
+        .map_err(bucket_failure)?;
     if bucket.has_fixed_kind()
         || bucket.version > 0
         || SupersededGenerations::parse_name(name).is_some()
     {
         return Ok(bucket);
     }
-    // The node may not know of the first write yet.
+    // The node may not have seen the bucket's first write yet, so check for keys.
     match client.bucket(name).keys().limit(1).await {
         Ok(keys) if keys.is_empty() => {}
         Ok(_) => return Ok(bucket),
@@ -322,7 +329,7 @@ async fn describe_existing(client: &Client, name: &str) -> Result<BucketDescript
                 error_message(&error)
             )));
         }
-        Err(error) => return Err(not_found(error)),
+        Err(error) => return Err(bucket_failure(error)),
     }
     Err(Failure::NotFound(format!(
         "bucket not found: '{name}'; run `quorate bucket list` to see the existing buckets"
@@ -342,14 +349,14 @@ fn check_replication_update(bucket: &BucketDescription) -> Result<(), Failure> {
     )))
 }
 
-/// The buckets that were created or written to.
+/// Lists all buckets, whether created explicitly or by a write.
 pub(crate) async fn all_buckets(client: &Client) -> Result<Vec<BucketDescription>, Failure> {
     let buckets = client.buckets().await.map_err(Failure::new)?;
     Ok(buckets.into_iter().map(BucketDescription::from).collect())
 }
 
-/// Warnings if a linearizable bucket does not survive the loss of one of several nodes, or of one
-/// of its several regions.
+/// Warns if a linearizable bucket cannot tolerate a node failure in a multi-node cluster, or a
+/// region failure if it spans several regions.
 fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<String> {
     let mut warnings = Vec::new();
     if !bucket.consistency.is_linearizable() || layout.nodes().len() < 2 {
@@ -360,22 +367,22 @@ fn linearizable_warnings(bucket: &BucketDescription, layout: &Layout) -> Vec<Str
         regions: bucket.regions.clone(),
         home: None,
     };
-    let copies = RegionReplicaCounts::new(&replication, layout);
-    if copies.total() < 3 {
+    let replicas = RegionReplicaCounts::new(&replication, layout);
+    if replicas.total() < 3 {
         let warning = "warning: the bucket has fewer than 3 replicas, so a single node failure \
             makes some keys unavailable";
         warnings.push(warning.to_owned());
     }
-    if let Some(text) = copies.needed_regions_text() {
+    if let Some(text) = replicas.needed_regions_text() {
         warnings.push(format!("warning: the bucket will be unavailable {text}"));
     }
     warnings
 }
 
-fn not_found(error: Error) -> Failure {
+fn bucket_failure(error: Error) -> Failure {
     match rejection(&error) {
         Some(Rejection::NotFound(_)) => Failure::NotFound(error_message(&error)),
-        _ => Failure::of_request(&error),
+        _ => Failure::from_client_error(&error),
     }
 }
 
@@ -387,7 +394,7 @@ fn show(bucket: &BucketDescription, format: Format) -> Result<(), Failure> {
     for (name, text) in bucket.properties() {
         table.add_row([name, &text]);
     }
-    // The properties have only a name that a client has given.
+    // `properties()` includes the keyspace only if it has a user-defined name.
     if !is_user_keyspace_name(&bucket.keyspace) {
         table.add_row(["keyspace", bucket.keyspace.as_str()]);
     }
@@ -445,7 +452,7 @@ fn list(buckets: &[BucketDescription], format: Format) -> Result<(), Failure> {
             bucket.pr.to_string(),
             bucket.pw.to_string(),
             bucket.dw.to_string(),
-            bucket.ttl_ms.map_or("none".to_owned(), ttl_text),
+            bucket.ttl_ms.map_or("none".to_owned(), format_ttl),
             if bucket.has_siblings() {
                 bucket.max_siblings.to_string()
             } else {

@@ -1,4 +1,4 @@
-//! `quorate certificates`: shows how long the nodes' certificates are valid, and renews them.
+//! `quorate certificates`: lists, issues and renews certificates.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -144,7 +144,8 @@ struct CreateCaArgs {
 
 impl CreateCaArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
-        // The old CA may have expired, or its key may be lost.
+        // Read the cluster id from the client certificate, because the old CA may have expired or
+        // lost its key.
         let own = Certificate::read(&client_files(&self.cluster)?.certificate);
         let new = CertificateAuthority::create(own.map_err(Failure::new)?.name.cluster);
         let saved = new.and_then(|new| new.save(&self.dir));
@@ -156,7 +157,7 @@ impl CreateCaArgs {
     }
 }
 
-/// The certificate files that client.toml names.
+/// Returns the certificate paths configured in client.toml.
 fn client_files(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
     let config = cluster.load()?;
     match (config.ca, config.certificate, config.key) {
@@ -171,8 +172,8 @@ fn client_files(cluster: &ClusterArgs) -> Result<CertificatePaths, Failure> {
     }
 }
 
-/// The certificate files in the directory of a node or a client.
-fn files_in(dir: &Path) -> Result<CertificatePaths, Failure> {
+/// Locates the certificate files in a node or client directory.
+fn find_certificate_files(dir: &Path) -> Result<CertificatePaths, Failure> {
     let candidates = [
         CertificatePaths::in_dir(dir, "node"),
         CertificatePaths::in_dir(dir, "client"),
@@ -183,7 +184,7 @@ fn files_in(dir: &Path) -> Result<CertificatePaths, Failure> {
         .ok_or_else(|| Failure::NotFound(format!("no node.pem or client.pem in {}", dir.display())))
 }
 
-/// A warning if this command's own certificate is due for renewal.
+/// Returns a warning if the CLI's own client certificate is due for renewal.
 pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
     let own = cluster.load().ok()?.credentials().ok()?;
     own.validity().is_due().then(|| {
@@ -193,7 +194,7 @@ pub(crate) fn expiry_warning(cluster: &ClusterArgs) -> Option<Warning> {
                 "Client certificate expiring: {} is valid until {}. Run `quorate certificates \
                  renew --offline` on the machine with the CA key.",
                 own.name().identity,
-                quorate_trust::times(&own).until_text()
+                quorate_trust::times(&own).format_expiry()
             ),
         )
     })
@@ -209,9 +210,12 @@ pub(crate) fn remark_if_external(ca: &Path) {
     }
 }
 
-/// The lifetime of a new certificate.
-fn lifetime(validity: ValidityArgs, authority: &CertificateAuthority) -> Result<Duration, Failure> {
-    match validity.valid()? {
+/// Returns the lifetime for a new certificate: `--validity`, or the CA's default.
+fn resolve_lifetime(
+    validity: ValidityArgs,
+    authority: &CertificateAuthority,
+) -> Result<Duration, Failure> {
+    match validity.lifetime()? {
         Some(_) if authority.is_external() => Err(Failure::Usage(
             "--validity has no effect: the external CA sets the lifetime".to_owned(),
         )),
@@ -219,8 +223,8 @@ fn lifetime(validity: ValidityArgs, authority: &CertificateAuthority) -> Result<
     }
 }
 
-/// The file that a command has written for these files: the certificate, or its signing request.
-fn written(files: &CertificatePaths, authority: &CertificateAuthority) -> PathBuf {
+/// Returns the path of the new certificate, or of its signing request if the CA is external.
+fn output_path(files: &CertificatePaths, authority: &CertificateAuthority) -> PathBuf {
     if authority.is_external() {
         files.request()
     } else {
@@ -238,13 +242,13 @@ fn print_expiry(files: &CertificatePaths, authority: &CertificateAuthority) -> R
     output::line(&format!("The certificate expires at {until}."))
 }
 
-/// Tells the operator if the CA's expiry has cut the lifetime `valid` of a renewal short.
-fn remark_if_capped(authority: &CertificateAuthority, valid: Duration) {
+/// Warns the operator if the CA's expiry caps the lifetime of a renewed certificate.
+fn remark_if_capped(authority: &CertificateAuthority, lifetime: Duration) {
     let Some(expiry) = authority.expiry() else {
         return;
     };
     let remaining = expiry.duration_since(SystemTime::now()).unwrap_or_default();
-    if valid > remaining {
+    if lifetime > remaining {
         output::remark(&format!(
             "Certificate validity capped at the CA's expiry, {}. Renewals cannot extend it; \
              rotate the CA before then.",
@@ -257,10 +261,10 @@ fn remark_if_capped(authority: &CertificateAuthority, valid: Duration) {
 fn renew_files(
     files: &CertificatePaths,
     authority: &CertificateAuthority,
-    valid: Duration,
+    lifetime: Duration,
 ) -> Result<Identity, Failure> {
     let old = Certificate::read(&files.certificate).map_err(Failure::new)?;
-    // Otherwise the owner of the files could choose any identity and generation.
+    // Without this check, the owner of the files could choose any identity and generation.
     if old.name.cluster != authority.cluster() || !old.is_issued_by(authority.certificate_pem()) {
         return Err(Failure::new(format!(
             "untrusted certificate: {} was not issued by a cluster CA; create a new one with \
@@ -268,7 +272,7 @@ fn renew_files(
             files.certificate.display()
         )));
     }
-    let renewed = files.renew(authority, &old.name, valid);
+    let renewed = files.renew(authority, &old.name, lifetime);
     renewed.map_err(Failure::new)?;
     Ok(old.name.identity)
 }
@@ -283,9 +287,9 @@ struct CertificateState {
     /// The same time in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     until_s: Option<u64>,
-    /// Whether it is time to renew the certificate.
+    /// Whether the certificate is due for renewal.
     due: bool,
-    /// Whether this command renewed it.
+    /// Whether this command renewed the certificate.
     renewed: bool,
     /// Why the certificate could not be read or renewed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -303,7 +307,7 @@ impl CertificateState {
         let times = response.as_ref().ok();
         CertificateState {
             node: node.name.clone(),
-            until: times.map(|times| times.until_text()),
+            until: times.map(|times| times.format_expiry()),
             until_s: times.map(|times| times.until_s),
             due: times.is_some_and(|times| times.is_due(now_s)),
             renewed,
@@ -321,14 +325,14 @@ impl CertificateState {
     }
 }
 
-fn print(found: &[CertificateState], format: Format) -> Result<(), Failure> {
+fn print(states: &[CertificateState], format: Format) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&serde_json::json!({ "certificates": found }));
+        return output::json(&serde_json::json!({ "certificates": states }));
     }
     let mut table = output::table(&["NODE", "VALID UNTIL", "STATE"]);
-    for found in found {
-        let until = found.until.clone().unwrap_or_else(|| "-".to_owned());
-        table.add_row([found.node.clone(), until, found.describe()]);
+    for state in states {
+        let until = state.until.clone().unwrap_or_else(|| "-".to_owned());
+        table.add_row([state.node.clone(), until, state.describe()]);
     }
     output::lines(&table.trim_fmt())
 }
@@ -339,12 +343,12 @@ fn show(cluster: &ClusterArgs, format: Format) -> Result<(), Failure> {
         let client = cluster.connect().await?;
         let credentials = config.credentials().map_err(Failure::new)?;
         let certificates = CertificateClient::new(&credentials).map_err(Failure::new)?;
-        let mut found = Vec::new();
+        let mut states = Vec::new();
         for node in all_nodes(&client).await? {
             let response = certificates.show(&node).await;
-            found.push(CertificateState::new(&node, response, false));
+            states.push(CertificateState::new(&node, response, false));
         }
-        print(&found, format)
+        print(&states, format)
     })
 }
 
@@ -352,18 +356,18 @@ impl RenewArgs {
     fn run_offline(&self, dirs: &[PathBuf], format: Format) -> Result<(), Failure> {
         let ca = self.authority.dir(&self.cluster)?;
         let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
-        let valid = lifetime(self.validity, &authority)?;
+        let valid = resolve_lifetime(self.validity, &authority)?;
         let all: Vec<CertificatePaths> = match dirs {
             [] => vec![client_files(&self.cluster)?],
             _ => dirs
                 .iter()
-                .map(|dir| files_in(dir))
+                .map(|dir| find_certificate_files(dir))
                 .collect::<Result<_, _>>()?,
         };
         let mut paths = Vec::new();
         for files in &all {
             let identity = renew_files(files, &authority, valid)?;
-            let path = written(files, &authority);
+            let path = output_path(files, &authority);
             if format == Format::Table {
                 output::line(&format!("Wrote {} for {identity}.", path.display()))?;
                 print_expiry(files, &authority)?;
@@ -385,10 +389,10 @@ impl RenewArgs {
         if self.at.is_some() && self.nodes.len() > 1 {
             return Err(Failure::Usage("--at requires exactly one node".to_owned()));
         }
-        let authority = CertificateAuthority::load(&self.authority.dir(&self.cluster)?);
-        let authority = authority.map_err(Failure::new)?;
-        let valid = lifetime(self.validity, &authority)?;
-        let found = runtime::block_on(async {
+        let authority = CertificateAuthority::load(&self.authority.dir(&self.cluster)?)
+            .map_err(Failure::new)?;
+        let valid = resolve_lifetime(self.validity, &authority)?;
+        let states = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let certificates = CertificateClient::with_ca(&authority).map_err(Failure::new)?;
             let revocations = client.latest_revocations().await.map_err(Failure::new)?;
@@ -404,47 +408,47 @@ impl RenewArgs {
                 )));
             }
             nodes.retain(|node| self.nodes.is_empty() || self.nodes.contains(&node.name));
-            if let Some(at) = &self.at {
+            if let Some(address) = &self.at {
                 for node in &mut nodes {
-                    node.quic.clone_from(at);
+                    node.quic.clone_from(address);
                 }
             }
-            let mut found = Vec::new();
+            let mut states = Vec::new();
             for node in nodes {
-                let now = CertificateState::new(&node, certificates.show(&node).await, false);
-                let is_wanted = now.due || self.all || !self.nodes.is_empty();
-                if now.error.is_some() || !is_wanted {
-                    found.push(now);
+                let current = CertificateState::new(&node, certificates.show(&node).await, false);
+                let is_wanted = current.due || self.all || !self.nodes.is_empty();
+                if current.error.is_some() || !is_wanted {
+                    states.push(current);
                     continue;
                 }
                 let renewed = certificates.renew(&node, &authority, valid).await;
                 let is_renewed = renewed.is_ok();
-                found.push(CertificateState::new(&node, renewed, is_renewed));
+                states.push(CertificateState::new(&node, renewed, is_renewed));
             }
-            Ok(found)
+            Ok(states)
         })?;
-        print(&found, format)?;
-        if found.iter().any(|state| state.renewed) {
+        print(&states, format)?;
+        if states.iter().any(|state| state.renewed) {
             remark_if_capped(&authority, valid);
         }
-        Failure::reported_unless(found.iter().all(|found| found.error.is_none()))
+        Failure::reported_unless(states.iter().all(|state| state.error.is_none()))
     }
 }
 
-/// The highest `--generation` of a client. It leaves room for later revocations.
+/// The maximum `--generation` for a client, which leaves headroom for later revocations.
 const CLIENT_GENERATION_MAX: u64 = 1 << 48;
 
 impl IssueArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
         if self.grant.roles.is_empty() && !self.grant.buckets.is_empty() {
-            return Err(access::no_role());
+            return Err(access::missing_role_error());
         }
         let ca = self.authority.dir(&self.cluster)?;
         let authority = CertificateAuthority::load(&ca).map_err(Failure::new)?;
-        let valid = lifetime(self.validity, &authority)?;
+        let valid = resolve_lifetime(self.validity, &authority)?;
         remark_if_external(&ca);
         if !self.grant.roles.is_empty() || self.name == OPERATOR {
-            return self.for_client(&ca, &authority, valid, format);
+            return self.issue_for_client(&ca, &authority, valid, format);
         }
         let identity = quorate_server::enrolled_identity(&ca, &self.name).map_err(Failure::new)?;
         let files = CertificatePaths::in_dir(&self.dir, "node");
@@ -454,10 +458,11 @@ impl IssueArgs {
                 self.dir.display()
             )));
         }
-        let generation = self.begin_generation(&ca, &authority, &identity)?;
+        let generation = self.choose_generation(&ca, &authority, &identity)?;
         quorate_server::issue(&ca, &self.name, generation, valid, &self.dir)
             .map_err(Failure::new)?;
-        let (certificate, key) = (written(&files, &authority), &files.key);
+        let certificate = output_path(&files, &authority);
+        let key = &files.key;
         match format {
             Format::Json => {
                 output::json(&serde_json::json!({ "certificate": certificate, "key": key }))
@@ -474,9 +479,9 @@ impl IssueArgs {
         }
     }
 
-    /// Asks the nodes with the CA's key if there is one, so that no client certificate is needed.
-    /// Revokes the previous generation of a former member.
-    fn begin_generation(
+    /// Determines the generation of the new certificate, and revokes a former member's previous
+    /// one. Authenticates with the CA key if available, so that no client certificate is needed.
+    fn choose_generation(
         &self,
         ca: &Path,
         authority: &CertificateAuthority,
@@ -500,7 +505,7 @@ impl IssueArgs {
             Ok(config) => config.endpoints,
             Err(_) => self.cluster.endpoints.clone(),
         };
-        for node in membership(ca).map_or(Vec::new(), |found| found.members) {
+        for node in read_membership(ca).map_or(Vec::new(), |found| found.members) {
             if !addresses.contains(&node.quic) {
                 addresses.push(node.quic);
             }
@@ -513,7 +518,7 @@ impl IssueArgs {
             };
             match (client, identity) {
                 (Ok(client), Identity::Node(id)) => {
-                    // A node that waits for its cluster knows no layouts.
+                    // A node that is still waiting for its cluster has no layouts to report.
                     if client.layouts().await.is_err() {
                         return self.offline_generation(ca);
                     }
@@ -525,7 +530,7 @@ impl IssueArgs {
         }))
     }
 
-    /// The generation if no node is reachable.
+    /// Returns the generation to use when no node is reachable.
     fn offline_generation(&self, ca: &Path) -> Result<u64, Failure> {
         let Some(generation) = self.generation else {
             output::remark(&format!(
@@ -535,8 +540,8 @@ impl IssueArgs {
             ));
             return Ok(0);
         };
-        // The node's removal would not revoke a higher one.
-        let version = membership(ca)?.version;
+        // A higher generation would not be revoked when the node is removed.
+        let version = read_membership(ca)?.version;
         if generation >= Revocations::generation_at(version + 1) {
             return Err(Failure::Usage(format!(
                 "--generation is too high for layout version {version}; omit it and retry with \
@@ -546,11 +551,11 @@ impl IssueArgs {
         Ok(generation)
     }
 
-    /// Writes the files of a client, and adds its roles to the access table.
+    /// Writes a client's certificate and configuration, and adds its roles to the access table.
     async fn enroll(&self, ca: &Path, valid: Duration) -> Result<(), Failure> {
         let now_s = access::now_s();
-        // First check the name and the roles with an empty table. The cluster's table is changed
-        // last. So if a step fails, an existing certificate with this name keeps its roles.
+        // Validate the name and roles against an empty table first, and update the cluster's table
+        // last. If any step fails, an existing certificate with this name keeps its roles.
         AccessTable::default()
             .add_certificate(&self.name, self.grant.grant(), now_s)
             .map_err(Failure::new)?;
@@ -559,13 +564,13 @@ impl IssueArgs {
         let layout = client.layout();
         quorate_server::issue_client(ca, &self.name, generation, valid, &layout, &self.dir)
             .map_err(Failure::new)?;
-        access::change(&client, |table| {
+        access::update_table(&client, |table| {
             table.enroll_certificate(&self.name, generation, self.grant.grant(), now_s)
         })
         .await
     }
 
-    fn for_client(
+    fn issue_for_client(
         &self,
         ca: &Path,
         authority: &CertificateAuthority,
@@ -580,9 +585,9 @@ impl IssueArgs {
             )));
         }
         if self.grant.roles.is_empty() {
-            let membership = membership(ca)?;
+            let membership = read_membership(ca)?;
             let identity = Identity::Client(OPERATOR.to_owned());
-            let generation = self.begin_generation(ca, authority, &identity)?;
+            let generation = self.choose_generation(ca, authority, &identity)?;
             let layout = membership.layout();
             quorate_server::issue_client(ca, OPERATOR, generation, valid, layout, &self.dir)
                 .map_err(Failure::new)?;
@@ -613,8 +618,8 @@ impl IssueArgs {
     }
 }
 
-/// The membership record in or beside the CA's directory.
-fn membership(ca: &Path) -> Result<Membership, Failure> {
+/// Reads the membership record from the CA directory or its parent.
+fn read_membership(ca: &Path) -> Result<Membership, Failure> {
     let found = Membership::read(ca).or_else(|_| Membership::read(&ca.join("..")));
     found.map_err(Failure::new)
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_client::{Bucket, Context, CrdtUpdateRequest, CrdtValue, FencedRequest, GetRequest};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
-use quorate_protocol::{BucketKind, ExpirySpec, Explanation, timestamp_text};
+use quorate_protocol::{BucketKind, ExpirySpec, Explanation, format_timestamp};
 use serde_json::{Value as Json, json};
 
 use crate::explain;
@@ -111,7 +111,7 @@ enum MapCommand {
         key: KeyArgs,
         /// Field updates as JSON, such as {"name_register": "ada", "hits_counter": {"increment":
         /// 1}}
-        #[arg(value_name = "JSON", value_parser = fields)]
+        #[arg(value_name = "JSON", value_parser = parse_field_updates)]
         fields: Operation,
         #[command(flatten)]
         change: CrdtWriteArgs,
@@ -256,9 +256,9 @@ impl GetArgs {
             }
         };
         let write = WriteArgs::default();
-        let (shown, explanation) = self.key.send(format, write, build, GetRequest::explain)?;
-        print(format, &self.key, shown.as_ref(), explanation.as_ref())?;
-        shown.map(drop).ok_or_else(|| self.key.absent())
+        let (value, explanation) = self.key.send(format, write, build, GetRequest::explain)?;
+        print(format, &self.key, value.as_ref(), explanation.as_ref())?;
+        value.map(drop).ok_or_else(|| self.key.key_not_found())
     }
 }
 
@@ -272,8 +272,8 @@ impl DeleteArgs {
 
 impl CrdtWriteArgs {
     fn run(self, format: Format, key: &KeyArgs, operation: &Operation) -> Result<(), Failure> {
-        let lifetime = self.ttl.lifetime();
-        self.options.run(format, key, operation, lifetime)
+        let expiry = self.ttl.expiry();
+        self.options.run(format, key, operation, expiry)
     }
 }
 
@@ -283,17 +283,17 @@ impl UpdateOptionArgs {
         format: Format,
         key: &KeyArgs,
         operation: &Operation,
-        lifetime: Option<ExpirySpec>,
+        expiry: Option<ExpirySpec>,
     ) -> Result<(), Failure> {
         let is_increment = matches!(
             operation,
             Operation::Increment(_) | Operation::BoundedIncrement { .. }
         );
         if is_increment && self.context.is_some() {
-            let why = "--context has no effect on an increment; remove the flag";
-            return Err(Failure::Usage(why.to_owned()));
+            let message = "--context has no effect on an increment; remove the flag";
+            return Err(Failure::Usage(message.to_owned()));
         }
-        let is_shown = self.show || format == Format::Json;
+        let returns_value = self.show || format == Format::Json;
         let build = |bucket: Bucket, options, timeout| {
             let mut change = bucket
                 .change(&key.key, operation)
@@ -302,13 +302,13 @@ impl UpdateOptionArgs {
             if let Some(context) = self.context {
                 change = change.context(context);
             }
-            if let Some(lifetime) = lifetime {
-                change = change.ttl(lifetime);
+            if let Some(expiry) = expiry {
+                change = change.ttl(expiry);
             }
             if let Some(op_id) = self.op_id {
                 change = change.op_id(op_id).as_retry();
             }
-            if is_shown {
+            if returns_value {
                 change.return_body().return_fencing_token()
             } else {
                 change.return_fencing_token()
@@ -316,27 +316,28 @@ impl UpdateOptionArgs {
         };
         let explain = FencedRequest::<CrdtUpdateRequest>::explain;
         let (written, explanation) = key.send(format, self.write, build, explain)?;
-        let shown = written.value.as_ref();
+        let value = written.value.as_ref();
         if format == Format::Json {
-            let document = output::with_token(document_of(key, shown), written.fencing_token());
-            output::json(&explain::with(document, explanation.as_ref()))
-        } else if is_shown {
-            print(format, key, shown, None)
+            let document =
+                output::with_fencing_token(crdt_to_json(key, value), written.fencing_token());
+            output::json(&explain::with_explanation(document, explanation.as_ref()))
+        } else if returns_value {
+            print(format, key, value, None)
         } else {
             Ok(())
         }
     }
 }
 
-/// A counter, set or map as JSON.
-fn document_of(key: &KeyArgs, shown: Option<&CrdtValue>) -> Json {
+/// Returns the JSON output for a counter, set or map.
+fn crdt_to_json(key: &KeyArgs, crdt: Option<&CrdtValue>) -> Json {
     let mut document = json!({ "bucket": key.bucket, "key": key.key, "value": null });
-    if let Some(shown) = shown {
-        document["type"] = shown.typed().kind_name().into();
-        document["value"] = shown.typed().to_json();
-        document["context"] = shown.context.to_string().into();
-        if let Some(expires_ms) = shown.expires_ms {
-            document["expires"] = timestamp_text(expires_ms).into();
+    if let Some(crdt) = crdt {
+        document["type"] = crdt.typed().kind_name().into();
+        document["value"] = crdt.typed().to_json();
+        document["context"] = crdt.context.to_string().into();
+        if let Some(expires_ms) = crdt.expires_ms {
+            document["expires"] = format_timestamp(expires_ms).into();
         }
     }
     document
@@ -346,13 +347,16 @@ fn document_of(key: &KeyArgs, shown: Option<&CrdtValue>) -> Json {
 pub(crate) fn print(
     format: Format,
     key: &KeyArgs,
-    shown: Option<&CrdtValue>,
+    crdt: Option<&CrdtValue>,
     explanation: Option<&Explanation>,
 ) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&explain::with(document_of(key, shown), explanation));
+        return output::json(&explain::with_explanation(
+            crdt_to_json(key, crdt),
+            explanation,
+        ));
     }
-    match shown.map(CrdtValue::typed) {
+    match crdt.map(CrdtValue::typed) {
         None => Ok(()),
         Some(Value::Set(elements)) => elements
             .iter()
@@ -361,8 +365,8 @@ pub(crate) fn print(
     }
 }
 
-/// Parses the changes of a map's fields.
-fn fields(argument: &str) -> Result<Operation, String> {
+/// Parses map field updates from JSON.
+fn parse_field_updates(argument: &str) -> Result<Operation, String> {
     let fields: Json = serde_json::from_str(argument).map_err(|e| format!("invalid JSON: {e}"))?;
     let request = Request::from_json(&json!({ "update": fields }));
     request.map(|r| r.operation).map_err(|e| e.to_string())

@@ -48,8 +48,8 @@ impl DeleteArgs {
         let (written, explanation) = self.at.send(format, self.write, build, explain)?;
         if format == Format::Json {
             let deleted = json!({ "bucket": bucket, "key": key, "deleted": true });
-            let deleted = output::with_token(deleted, written.fencing_token());
-            output::json(&explain::with(deleted, explanation.as_ref()))?;
+            let deleted = output::with_fencing_token(deleted, written.fencing_token());
+            output::json(&explain::with_explanation(deleted, explanation.as_ref()))?;
         }
         Ok(())
     }

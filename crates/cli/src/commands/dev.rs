@@ -44,7 +44,7 @@ pub(crate) struct DevArgs {
         value_delimiter = ',',
         num_args = 0..,
         requires = "regions",
-        value_parser = distance
+        value_parser = parse_latency
     )]
     latency: Option<Vec<RegionLatency>>,
 
@@ -72,18 +72,18 @@ pub(crate) struct DevArgs {
 
 /// The maximum number of nodes without `--no-node-limit`.
 const NODES_MAX: u16 = 16;
-/// The needs of an idle node in a large cluster. A measurement with 1,000 nodes took 23 GB of
-/// memory and 46 GB of disk in total.
+/// The memory and disk usage of an idle node in a large cluster. A 1,000-node cluster was measured
+/// at 23 GB of memory and 46 GB of disk in total.
 const NODE_MEMORY_MB: u32 = 23;
 const NODE_DISK_MB: u32 = 46;
 
-/// How long to wait for the nodes before their addresses are printed anyway.
+/// How long to wait for the nodes to become ready before printing their addresses anyway.
 const READY_MAX: Duration = Duration::from_secs(30);
-/// The time between two checks of the nodes.
+/// The interval between readiness checks.
 const READY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Parses `eu:us=45ms`.
-fn distance(text: &str) -> Result<RegionLatency, String> {
+fn parse_latency(text: &str) -> Result<RegionLatency, String> {
     let parts = text.split_once('=').and_then(|(regions, delay)| {
         let (one, other) = regions.split_once(':')?;
         Some(([one.into(), other.into()], delay))
@@ -95,8 +95,8 @@ fn distance(text: &str) -> Result<RegionLatency, String> {
     Ok(RegionLatency { between, delay })
 }
 
-/// Rejects a number of nodes that may be a typing error, unless `many` is set.
-fn check_count(nodes: u16, no_node_limit: bool) -> Result<(), Failure> {
+/// Rejects a node count so high that it may be a typo, unless `no_node_limit` is set.
+fn check_node_count(nodes: u16, no_node_limit: bool) -> Result<(), Failure> {
     if no_node_limit || nodes <= NODES_MAX {
         return Ok(());
     }
@@ -111,7 +111,7 @@ fn check_count(nodes: u16, no_node_limit: bool) -> Result<(), Failure> {
 
 impl DevArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        check_count(self.nodes, self.no_node_limit)?;
+        check_node_count(self.nodes, self.no_node_limit)?;
         runtime::block_on(async move {
             let mut stop = pin!(runtime::stop_signal()?);
             let options = DevOptions {
@@ -122,7 +122,7 @@ impl DevArgs {
                 http_port: self.http_port,
                 redis_port: self.redis_port,
             };
-            let chooses_port = options.redis_port.is_none() && options.http_port != 0;
+            let uses_default_redis_port = options.redis_port.is_none() && options.http_port != 0;
             let mut cluster = DevCluster::start(options).map_err(Failure::new)?;
             let local_cluster = LocalCluster {
                 pid: std::process::id(),
@@ -138,7 +138,10 @@ impl DevArgs {
                 })
             });
             // Scripts send their first request as soon as they have the addresses.
-            let ready = timeout(READY_MAX, until_ready(cluster.client_config().to_owned()));
+            let ready = timeout(
+                READY_MAX,
+                wait_until_ready(cluster.client_config().to_owned()),
+            );
             tokio::select! {
                 signal = &mut stop => {
                     output::remark(&format!("received {signal}, shutting down"));
@@ -151,7 +154,7 @@ impl DevArgs {
             }
             show(&cluster, format, state_file.is_some())?;
             let redis = cluster.nodes()[0].redis.as_str();
-            if chooses_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
+            if uses_default_redis_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
                 output::remark(&format!(
                     "port {REDIS_PORT} is in use; using the Redis ports listed above (override \
                      with --redis-port)"
@@ -167,7 +170,8 @@ impl DevArgs {
                     Err(failure) => format!("{node} exited unexpectedly: {failure}"),
                 })),
             };
-            // Other commands must not find this cluster while it stops.
+            // Remove the discovery file first, so that other commands do not find a stopping
+            // cluster.
             drop(state_file);
             let stopped = cluster.stop().map_err(Failure::new);
             ended.and(stopped)
@@ -176,7 +180,7 @@ impl DevArgs {
 }
 
 /// Waits until every node is ready.
-async fn until_ready(config: PathBuf) {
+async fn wait_until_ready(config: PathBuf) {
     let are_ready = async || {
         let client = Client::connect(ClientConfig::load(&config).ok()?)
             .await
@@ -213,9 +217,9 @@ fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(
     }
     output::lines(&table.trim_fmt())?;
     if !cluster.distances().is_empty() {
-        output::lines(&latency(cluster))?;
+        output::lines(&latency_text(cluster))?;
     }
-    let find = if is_discoverable {
+    let discovery_hint = if is_discoverable {
         "Other commands discover this cluster automatically. To select it explicitly:".to_owned()
     } else {
         "Automatic discovery is unavailable: another `quorate dev` is running or the state file \
@@ -228,7 +232,7 @@ fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(
     let redis_port = redis.rsplit(':').next().unwrap_or_default();
     output::lines(&format!(
         "\n\
-         {find}\n\
+         {discovery_hint}\n\
          \x20 export QUORATE_CONFIG={client}\n\
          \n\
          In another terminal:\n\
@@ -242,8 +246,8 @@ fn show(cluster: &DevCluster, format: Format, is_discoverable: bool) -> Result<(
     ))
 }
 
-/// A region other than the first, for the example in the output. By default, clients are in the
-/// first region.
+/// Returns a region other than the first, for the printed example. Clients are in the first region
+/// by default.
 fn other_region(nodes: &[DevNode]) -> &str {
     let mut regions = nodes.iter().map(|node| node.region.as_str());
     let first = regions.next().unwrap_or_default();
@@ -251,13 +255,15 @@ fn other_region(nodes: &[DevNode]) -> &str {
 }
 
 /// Describes the simulated latency, and how to place a client in a region.
-fn latency(cluster: &DevCluster) -> String {
-    let distances = cluster.distances().iter();
-    let distances = distances.map(|RegionLatency { between, delay }| {
-        let delay = humantime::format_duration(*delay);
-        format!("{}-{} {delay}", between[0], between[1])
-    });
-    let distances: Vec<String> = distances.collect();
+fn latency_text(cluster: &DevCluster) -> String {
+    let distances: Vec<String> = cluster
+        .distances()
+        .iter()
+        .map(|RegionLatency { between, delay }| {
+            let delay = humantime::format_duration(*delay);
+            format!("{}-{} {delay}", between[0], between[1])
+        })
+        .collect();
     let other = other_region(cluster.nodes());
     format!(
         "\nSimulated one-way latency: {}.\nHTTP clients are in the region of the node they \
@@ -273,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_names_another_region_than_the_default() {
+    fn example_uses_a_non_default_region() {
         let nodes = ["eu", "us", "eu"].map(|region| DevNode {
             name: String::new(),
             region: region.into(),
@@ -285,13 +291,13 @@ mod tests {
     }
 
     #[test]
-    fn many_nodes_need_the_flag_many() {
-        assert!(check_count(16, false).is_ok());
-        assert!(check_count(1000, true).is_ok());
-        let rejected = check_count(1000, false).expect_err("too many");
-        let why = rejected.to_string();
+    fn large_clusters_require_no_node_limit() {
+        assert!(check_node_count(16, false).is_ok());
+        assert!(check_node_count(1000, true).is_ok());
+        let rejected = check_node_count(1000, false).expect_err("too many");
+        let message = rejected.to_string();
         for part in ["23.0 GB of memory", "46.0 GB of disk", "--no-node-limit"] {
-            assert!(why.contains(part), "{why}");
+            assert!(message.contains(part), "{message}");
         }
     }
 }

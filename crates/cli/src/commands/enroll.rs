@@ -68,19 +68,20 @@ impl EnrollArgs {
         };
         super::certificates::remark_if_external(&self.dir.join("ca"));
         if let Some(count) = self.nodes {
-            let made = quorate_server::enroll_machine(&self.dir, &options, count);
-            let made = made.map_err(Failure::new)?;
-            let (first, last) = (&made.nodes[0].name, &made.nodes[made.nodes.len() - 1].name);
-            let name = format!("{} ({first} to {last})", made.name);
+            let enrolled =
+                quorate_server::enroll_machine(&self.dir, &options, count).map_err(Failure::new)?;
+            let first = &enrolled.nodes[0].name;
+            let last = &enrolled.nodes[enrolled.nodes.len() - 1].name;
+            let name = format!("{} ({first} to {last})", enrolled.name);
             return match format {
-                Format::Json => output::json(&made),
-                Format::Table => show(&name, &made.config, &made.machine),
+                Format::Json => output::json(&enrolled),
+                Format::Table => show(&name, &enrolled.config, &enrolled.machine),
             };
         }
-        let made = quorate_server::enroll(&self.dir, &options).map_err(Failure::new)?;
+        let enrolled = quorate_server::enroll(&self.dir, &options).map_err(Failure::new)?;
         match format {
-            Format::Json => output::json(&made),
-            Format::Table => show(&made.name, &made.config, &made.node),
+            Format::Json => output::json(&enrolled),
+            Format::Table => show(&enrolled.name, &enrolled.config, &enrolled.node),
         }
     }
 }

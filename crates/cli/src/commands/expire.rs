@@ -21,7 +21,7 @@ pub(crate) struct ExpireArgs {
     target: TargetArgs,
 
     /// TTL, from 1s to 10 years, or none for no expiry
-    #[arg(value_name = "DURATION", value_parser = options::lifetime)]
+    #[arg(value_name = "DURATION", value_parser = options::parse_expiry)]
     ttl: ExpirySpec,
 
     /// Never shorten the current TTL
@@ -61,11 +61,10 @@ impl PersistArgs {
 }
 
 impl TargetArgs {
-    fn run(self, format: Format, lifetime: ExpirySpec, extend_only: bool) -> Result<(), Failure> {
+    fn run(self, format: Format, expiry: ExpirySpec, extend_only: bool) -> Result<(), Failure> {
         let KeyArgs { bucket, key, .. } = &self.at;
         let build = |bucket: Bucket, options, timeout| {
-            let expire = bucket.expire(key, lifetime);
-            let expire = expire.options(options).timeout(timeout);
+            let expire = bucket.expire(key, expiry).options(options).timeout(timeout);
             if extend_only {
                 expire.extend_only().return_fencing_token()
             } else {
@@ -76,12 +75,12 @@ impl TargetArgs {
         let (written, explanation) = self.at.send(format, self.write, build, explain)?;
         let is_present = written.value;
         if !is_present {
-            return Err(self.at.absent());
+            return Err(self.at.key_not_found());
         }
         if format == Format::Json {
             let document = json!({ "bucket": bucket, "key": key });
-            let document = output::with_token(document, written.fencing_token());
-            output::json(&explain::with(document, explanation.as_ref()))?;
+            let document = output::with_fencing_token(document, written.fencing_token());
+            output::json(&explain::with_explanation(document, explanation.as_ref()))?;
         }
         Ok(())
     }

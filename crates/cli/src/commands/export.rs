@@ -53,7 +53,7 @@ pub(crate) struct ExportArgs {
     cluster: ClusterArgs,
 }
 
-/// The counts of an export.
+/// The totals reported in the export summary.
 #[derive(Default)]
 struct ExportStats {
     keys: u64,
@@ -63,7 +63,7 @@ struct ExportStats {
 
 /// Why an export ended early.
 enum ExportError {
-    /// The writer has ended. [`Writer::finish`] says why.
+    /// The writer thread has exited. [`Writer::finish`] returns the cause.
     WriterClosed,
     Failed(String),
 }
@@ -76,13 +76,13 @@ impl From<WriterClosedError> for ExportError {
 
 impl ExportArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let ExportStats {
             keys,
             siblings,
             bytes,
         } = runtime::block_on(self.export())?;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match format {
             // The exported lines went to standard output, so the summary goes to standard error.
             _ if self.file.is_none() => output::remark(&format!(
@@ -110,7 +110,8 @@ impl ExportArgs {
         for bucket in &self.buckets {
             buckets.push(self.describe(&client, bucket).await?);
         }
-        // Open the file only now, so that a mistyped name of a bucket leaves no empty file.
+        // Create the file only after the lookups, so that a mistyped bucket name leaves no empty
+        // file.
         let target: Box<dyn Write + Send> = match &self.file {
             None => Box::new(io::stdout()),
             Some(path) => Box::new(create(path)?),
@@ -118,36 +119,41 @@ impl ExportArgs {
         let writer = Writer::start(target);
         let mut progress = RunProgress::start("keys", None, None);
         let mut counts = ExportStats::default();
-        let mut ended = Ok(());
+        let mut outcome = Ok(());
         for bucket in &buckets {
-            ended = self
-                .bucket(&client, bucket, &writer, &mut progress, &mut counts)
+            outcome = self
+                .export_bucket(&client, bucket, &writer, &mut progress, &mut counts)
                 .await;
-            if ended.is_err() {
+            if outcome.is_err() {
                 break;
             }
         }
         progress.finish();
-        let why = match (writer.finish().result, ended) {
+        let reason = match (writer.finish().result, outcome) {
             (Err(error), _) => format!("failed to write output: {error}"),
-            (Ok(()), Err(ExportError::Failed(why))) => why,
+            (Ok(()), Err(ExportError::Failed(reason))) => reason,
             (Ok(()), _) => return Ok(counts),
         };
         Err(Failure::new(format!(
-            "{why}\nThe output is incomplete; remove it and retry the export."
+            "{reason}\nThe output is incomplete; remove it and retry the export."
         )))
     }
 
-    /// Asks for the properties of a bucket, with retries. Fails if the bucket was never created and
-    /// has no keys.
+    /// Fetches a bucket's properties, with retries. Fails if the bucket was never created and has
+    /// no keys.
     async fn describe(&self, client: &Client, name: &str) -> Result<BucketDescription, Failure> {
         let describe = async || {
             let bucket = client.bucket(name).manage(BucketAction::Show).await?;
             let is_superseded = quorate_protocol::SupersededGenerations::parse_name(name).is_some();
             let exists = bucket.has_fixed_kind() || is_superseded || {
-                let keys = client.bucket(name).keys().limit(1);
-                let keys = keys.options(self.read.into_options(Options::default()));
-                !keys.timeout(self.timeout.timeout).await?.is_empty()
+                let keys = client
+                    .bucket(name)
+                    .keys()
+                    .limit(1)
+                    .options(self.read.into_options(Options::default()))
+                    .timeout(self.timeout.timeout)
+                    .await?;
+                !keys.is_empty()
             };
             Ok::<_, Error>(exists.then_some(bucket))
         };
@@ -166,8 +172,8 @@ impl ExportArgs {
         }
     }
 
-    /// Exports one bucket.
-    async fn bucket(
+    /// Writes a bucket's properties, if it has its own, followed by its keys.
+    async fn export_bucket(
         &self,
         client: &Client,
         bucket: &BucketDescription,
@@ -193,9 +199,10 @@ impl ExportArgs {
             }),
             ..ListRequest::default()
         });
-        let (client, timeout) = (client.clone(), self.timeout.timeout);
-        // A separate task, so that the next page is requested while this one is written.
-        let (sender, mut read) = mpsc::channel(1);
+        let client = client.clone();
+        let timeout = self.timeout.timeout;
+        // Fetch in a separate task, so that the next page is requested while this one is written.
+        let (sender, mut receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(page) = pages.next(&client, timeout).await.transpose() {
                 let failed = page.is_err();
@@ -206,8 +213,8 @@ impl ExportArgs {
         });
         loop {
             let page = tokio::select! {
-                page = read.recv() => page,
-                () = progress.due() => {
+                page = receiver.recv() => page,
+                () = progress.tick() => {
                     progress.print_line();
                     continue;
                 }
@@ -224,7 +231,8 @@ impl ExportArgs {
                 })
             })?;
             for ScanEntry { key, content, .. } in page {
-                let (size, siblings) = (content.bytes() as u64, content.siblings());
+                let size = content.bytes() as u64;
+                let siblings = content.siblings();
                 let entry = Entry {
                     bucket: name.clone(),
                     key,
@@ -240,8 +248,8 @@ impl ExportArgs {
     }
 }
 
-/// Creates a new file. An existing one may be an export that is still needed, so it is not
-/// overwritten. Only the owner may read it, because an export is not encrypted.
+/// Creates the output file. Never overwrites an existing file, which may be an export that is still
+/// needed. The file is readable only by its owner, because exports are not encrypted.
 fn create(path: &Path) -> Result<File, Failure> {
     let created = File::options()
         .write(true)

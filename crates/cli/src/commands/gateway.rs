@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::runtime;
 
-/// The pause between two attempts to connect to the cluster.
+/// The delay between attempts to connect to the cluster.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
 /// Run a stateless HTTP and Redis gateway
@@ -44,8 +44,9 @@ impl GatewayArgs {
             let mut stop = std::pin::pin!(runtime::stop_signal()?);
             let mut reload = runtime::reload_signal()?;
             let admin = config.admin_listen.map(tracing::field::display);
-            let gateway = StandaloneGateway::start(config).await;
-            let mut gateway = gateway.map_err(Failure::new)?;
+            let mut gateway = StandaloneGateway::start(config)
+                .await
+                .map_err(Failure::new)?;
             let redis = gateway.redis_addr().map(tracing::field::display);
             info!(http = %gateway.http_addr(), admin, redis, "started");
             tokio::select! {

@@ -11,10 +11,11 @@ use quorate_trust::{CertificateAuthority, Identity};
 use super::access;
 use crate::failure::Failure;
 
-/// The lifetime of the certificate that a command signs for itself. It cannot be revoked.
+/// The lifetime of the temporary certificate that a command issues to itself, which cannot be
+/// revoked.
 const CA_CLIENT_LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// How long a node that joins again may take to respond.
+/// The timeout for probing a rejoining node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects as the holder of the CA key, who has all roles.
@@ -23,15 +24,16 @@ pub(crate) async fn connect(
     addresses: &[String],
 ) -> Result<Client, Failure> {
     let own = Identity::Client(CA_CLIENT_NAME.to_owned());
-    let issued = authority.issue(&own, CA_CLIENT_LIFETIME);
-    let issued = issued.map_err(Failure::new)?;
+    let issued = authority
+        .issue(&own, CA_CLIENT_LIFETIME)
+        .map_err(Failure::new)?;
     let ca = authority.certificate_pem();
     let config = ClientConfig::new(addresses, ca, issued.certificate_pem, issued.key_pem);
     let client = Client::connect_for_command(config).await;
     client.map_err(Failure::new)
 }
 
-/// The valid generation of a node or of `cli`. One reachable node is enough.
+/// Returns the currently valid generation of a node or of `cli`. One reachable node is enough.
 pub(crate) async fn current(
     authority: &CertificateAuthority,
     addresses: &[String],
@@ -40,7 +42,7 @@ pub(crate) async fn current(
     query(&connect(authority, addresses).await?, identity).await
 }
 
-/// As [`current`], over an existing connection.
+/// Like [`current`], but over an existing connection.
 pub(crate) async fn query(client: &Client, identity: &Identity) -> Result<u64, Failure> {
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
     Ok(match identity {
@@ -49,7 +51,8 @@ pub(crate) async fn query(client: &Client, identity: &Identity) -> Result<u64, F
     })
 }
 
-/// As [`for_node`], for a node that joins afterwards. Fails while it is still leaving.
+/// Like [`for_node`], for a node that is about to join. Fails while its removal is still in
+/// progress.
 pub(crate) async fn for_new_volume(
     authority: &CertificateAuthority,
     addresses: &[String],
@@ -63,8 +66,9 @@ pub(crate) async fn for_new_volume(
     for_node(&client, node, None).await
 }
 
-/// The generation of a node's new certificate. A former member's previous generation is revoked
-/// first, because it would become valid for the new member too. Fails if `expected` differs.
+/// Returns the generation for a node's new certificate. A former member's previous generation is
+/// revoked first, because it would otherwise be valid for the new member too. Fails if the result
+/// differs from `expected`.
 pub(crate) async fn for_node(
     client: &Client,
     node: NodeId,
@@ -74,7 +78,7 @@ pub(crate) async fn for_node(
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
     let mut previous = Revocations::default();
     if last_layout(&known, node).is_some() {
-        previous.revoke_node(node, after_removal(&known));
+        previous.revoke_node(node, above_former_members(&known));
     }
     let valid = revoked.node(node).max(previous.node(node));
     if expected.is_some_and(|number| number != valid) {
@@ -83,21 +87,27 @@ pub(crate) async fn for_node(
         )));
     }
     if !previous.is_empty() {
-        revoke_somewhere(client, &previous).await?;
+        revoke_on_any_node(client, &previous).await?;
     }
     Ok(valid)
 }
 
-/// The version of a former member's last layout. `None` for other nodes.
+/// Returns the version of the last layout that contained a former member, or `None` for any other
+/// node.
 fn last_layout(known: &NodeLayoutStatus, node: NodeId) -> Option<u64> {
-    let history = known.history.iter();
-    let with_node = history.filter(|past| past.nodes.iter().any(|spec| spec.id == node));
-    let last = with_node.map(|past| past.version).max();
-    last.filter(|_| known.live.node(node).is_none())
+    if known.live.node(node).is_some() {
+        return None;
+    }
+    known
+        .history
+        .iter()
+        .filter(|past| past.nodes.iter().any(|spec| spec.id == node))
+        .map(|past| past.version)
+        .max()
 }
 
-/// Checks that a node that was removed or revoked runs with a new generation. A late revocation of
-/// the old one then cannot affect the new member.
+/// Checks that a previously removed or revoked node runs with a new generation, so that a delayed
+/// revocation of the old one cannot affect the new member.
 pub(crate) async fn check_can_join(
     client: &Client,
     known: &NodeLayoutStatus,
@@ -107,7 +117,8 @@ pub(crate) async fn check_can_join(
     let valid = revoked.node(node.id);
     let last = last_layout(known, node.id);
     let keeps_old = last.is_some_and(|last| valid < Revocations::generation_at(last + 1));
-    // The client does not connect to a revoked node.
+    // The client refuses to connect to a revoked node, so a successful probe implies a new
+    // certificate.
     if keeps_old || (valid > 0 && client.probe(node, PROBE_TIMEOUT).await.is_err()) {
         return Err(Failure::new(format!(
             "{0} was removed or revoked and requires a new certificate; run `quorate \
@@ -118,11 +129,11 @@ pub(crate) async fn check_can_join(
     Ok(())
 }
 
-/// The generation of a client with an entry in the access table.
+/// Returns the generation for a client that is registered in the access table.
 pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failure> {
-    let (table, _) = access::read(&client.for_commands()).await?;
+    let (table, _) = access::read_table(&client.for_commands()).await?;
     let revoked = client.latest_revocations().await.map_err(Failure::new)?;
-    // A restored table may be ahead of the nodes.
+    // A table restored from a backup may contain revocations that the nodes do not have.
     let mut previous = Revocations::default();
     for old in table.all() {
         if old.name == name && old.kind == CredentialKind::Certificate {
@@ -131,26 +142,26 @@ pub(crate) async fn for_client(client: &Client, name: &str) -> Result<u64, Failu
         }
     }
     if !previous.without(&revoked).is_empty() {
-        revoke_somewhere(client, &previous).await?;
+        revoke_on_any_node(client, &previous).await?;
     }
     Ok(previous.client(name).max(revoked.client(name)))
 }
 
-/// A generation above those of all former members.
-pub(crate) fn after_removal(known: &NodeLayoutStatus) -> u64 {
+/// Returns a generation higher than that of any former member.
+pub(crate) fn above_former_members(known: &NodeLayoutStatus) -> u64 {
     Revocations::generation_at(known.live.newest().version())
 }
 
-/// Succeeds if at least one node confirms.
-async fn revoke_somewhere(client: &Client, revoked: &Revocations) -> Result<(), Failure> {
-    let mut last = String::new();
+/// Sends revocations to all nodes. Succeeds if at least one confirms.
+async fn revoke_on_any_node(client: &Client, revoked: &Revocations) -> Result<(), Failure> {
+    let mut last_error = String::new();
     for outcome in client.revoke(client.layout().nodes(), revoked).await {
         match outcome.failure {
-            Some(why) => last = why,
+            Some(error) => last_error = error,
             None => return Ok(()),
         }
     }
     Err(Failure::new(format!(
-        "failed to revoke the previous generation: {last}"
+        "failed to revoke the previous generation: {last_error}"
     )))
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_client::{Context, CrdtValue, GetRequest, Object};
-use quorate_protocol::{Explanation, LiveValue, timestamp_text};
+use quorate_protocol::{Explanation, LiveValue, format_timestamp};
 use serde::Serialize;
 
 use crate::commands::crdt;
@@ -34,7 +34,7 @@ pub(crate) struct GetArgs {
     touch: TouchArgs,
 }
 
-/// The current values of a key, in the form of the JSON output.
+/// The JSON output of `quorate get`.
 #[derive(Serialize)]
 struct GetOutput<'a> {
     bucket: &'a str,
@@ -49,16 +49,16 @@ struct GetOutput<'a> {
 #[derive(Serialize)]
 struct SiblingOutput<'a> {
     dot: &'a str,
-    /// If the value is text.
+    /// Set if the value is text.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<&'a str>,
-    /// Otherwise.
+    /// Set if the value is binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     content_type: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// An object, so that programs can look up a name.
+    /// Serialized as a JSON object, so that programs can look up entries by name.
     meta: serde_json::Map<String, serde_json::Value>,
 }
 
@@ -68,8 +68,10 @@ impl GetArgs {
             format,
             WriteArgs::default(),
             |bucket, options, timeout| {
-                let get = bucket.get_entry(&self.at.key);
-                let get = get.options(options).timeout(timeout);
+                let get = bucket
+                    .get_entry(&self.at.key)
+                    .options(options)
+                    .timeout(timeout);
                 match self.touch.touch {
                     Some(ttl) => get.touch(ttl),
                     None => get,
@@ -85,8 +87,8 @@ impl GetArgs {
                         "--file is not supported for counters, sets, maps or Redis values",
                     ));
                 }
-                (Ok(shown), None) => {
-                    return crdt::print(format, &self.at, Some(&shown), explanation.as_ref());
+                (Ok(value), None) => {
+                    return crdt::print(format, &self.at, Some(&value), explanation.as_ref());
                 }
                 (Err(_), _) => {
                     let found = Object::try_from(entry).map_err(Failure::new)?;
@@ -100,12 +102,12 @@ impl GetArgs {
                 bucket: &self.at.bucket,
                 key: &self.at.key,
                 context: context.to_string(),
-                siblings: siblings.iter().map(SiblingOutput::of).collect(),
+                siblings: siblings.iter().map(SiblingOutput::new).collect(),
                 explain: explanation.as_ref(),
             })?;
         }
         match (&siblings[..], &self.file) {
-            ([], _) => Err(self.at.absent()),
+            ([], _) => Err(self.at.key_not_found()),
             ([single], Some(file)) => {
                 let written = fs::write(file, &single.value.data);
                 written.map_err(|error| Failure::io(format!("write {}", file.display()), &error))
@@ -140,14 +142,14 @@ impl GetArgs {
 }
 
 impl<'a> SiblingOutput<'a> {
-    fn of(sibling: &'a LiveValue) -> Self {
+    fn new(sibling: &'a LiveValue) -> Self {
         let value = &sibling.value;
         SiblingOutput {
             dot: &sibling.dot,
             value: value.text(),
             value_base64: output::value_base64(value),
             content_type: value.content_type.as_deref(),
-            expires: sibling.expires_ms.map(timestamp_text),
+            expires: sibling.expires_ms.map(format_timestamp),
             meta: value
                 .meta
                 .iter()
@@ -157,21 +159,21 @@ impl<'a> SiblingOutput<'a> {
     }
 }
 
-/// The beginning of a value for a table: one line of printable text, or a note that it is not text.
+/// Returns a one-line preview of a value for a table cell, or `(binary)` if it is not text.
 fn excerpt(data: &[u8]) -> String {
     const CHARS_MAX: usize = 40;
     let Ok(text) = std::str::from_utf8(data) else {
         return "(binary)".to_owned();
     };
-    let mut shown: String = text
+    let mut preview: String = text
         .chars()
         .take(CHARS_MAX)
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect();
     if text.chars().nth(CHARS_MAX).is_some() {
-        shown.push('…');
+        preview.push('…');
     }
-    shown
+    preview
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ enum FileOutcome {
     Failed(String, Error),
 }
 
-/// The counts of a run.
+/// The totals reported in the import summary.
 #[derive(Default)]
 struct ImportStats {
     stored: u64,
@@ -96,10 +96,11 @@ impl ImportArgs {
         let options = self.write.into_options(Options::default());
         if self.redis.url.is_some() {
             let bytes_max = usize::try_from(self.value_bytes_max).unwrap_or(usize::MAX);
-            let (redis, timeout) = (self.redis, self.timeout.timeout);
+            let redis = self.redis;
+            let timeout = self.timeout.timeout;
             return redis.run(bytes_max, options, timeout, &self.cluster, format);
         }
-        // The error for a missing file would show the password.
+        // Reject URLs early: the "file not found" error would print any password in them.
         if self.from.as_ref().is_some_and(|from| from.contains("://")) {
             return Err(Failure::Usage(
                 "expected a file but got a URL; use --from to import from a server".to_owned(),
@@ -116,9 +117,9 @@ impl ImportArgs {
                 format,
             );
         }
-        // The parser makes sure that the argument is present.
+        // Clap requires this argument together with `--dir`.
         let bucket = self.from.unwrap_or_default();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut problems = ErrorReport::default();
         let mut counts = ImportStats::default();
         runtime::block_on(async {
@@ -138,7 +139,7 @@ impl ImportArgs {
             };
             feed::process_files(self.dirs, self.value_bytes_max, &mut problems, work, done).await
         })?;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let ImportStats {
             stored,
             unchanged,
@@ -196,8 +197,8 @@ async fn store(
     }
 }
 
-/// Stores a file once. Returns `false` if the key already had exactly this value. Siblings are
-/// replaced by one value, even if all of them are equal to the file.
+/// Makes one attempt to store a file. Returns `false` if the key already had exactly this value.
+/// Siblings are replaced with a single value, even if they all equal the file.
 async fn store_once(
     client: &Client,
     bucket: &str,
@@ -211,7 +212,7 @@ async fn store_once(
         .get(&item.key)
         .timeout(timeout)
         .await?;
-    let is_this = fetched
+    let is_unchanged = fetched
         .as_ref()
         .is_some_and(|fetched| match &fetched.siblings[..] {
             [only] => {
@@ -219,7 +220,7 @@ async fn store_once(
             }
             _ => false,
         });
-    if is_this {
+    if is_unchanged {
         return Ok(false);
     }
     let mut put = client
@@ -227,7 +228,7 @@ async fn store_once(
         .put(&item.key, item.data.clone())
         .options(options)
         .timeout(timeout)
-        // Otherwise, two imports at the same time would leave two equal siblings.
+        // Without this condition, concurrent imports would leave two identical siblings.
         .if_unchanged(fetched.map(|fetched| fetched.context));
     if let Some(content_type) = content_type {
         put = put.content_type(content_type);

@@ -25,12 +25,12 @@ use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
 use crate::runtime;
 
-/// Maximum number of keys that are processed at the same time. With three nodes on one disk, more
-/// than a few dozen bring no further gain.
+/// The maximum number of keys in flight. With three nodes on one disk, throughput stops improving
+/// beyond a few dozen.
 pub(crate) const IN_FLIGHT_MAX: usize = 64;
 
-/// Maximum size of the lines that are processed at the same time, in bytes. A single longer line is
-/// still processed, but alone.
+/// The maximum total size of the lines in flight, in bytes. A line that exceeds it is processed
+/// alone.
 const BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
 /// How many skipped lines are reported individually.
@@ -48,12 +48,12 @@ pub(crate) struct LineImportArgs {
     skip_invalid: bool,
 }
 
-/// The results, counted in keys.
+/// The totals reported in the import summary.
 #[derive(Default)]
 struct ImportStats {
     stored: u64,
     unchanged: u64,
-    /// All values of the line have expired.
+    /// The number of lines whose values had all expired.
     expired: u64,
     bad: u64,
     bytes: u64,
@@ -61,19 +61,19 @@ struct ImportStats {
 
 /// The result for one line.
 enum LineOutcome {
-    /// The line describes a bucket, which exists now.
+    /// The line describes a bucket, which now exists.
     Bucket,
     Stored,
     Unchanged,
     Expired,
-    /// The line itself is wrong, so a retry would fail too.
+    /// The line is invalid, so a retry would fail too.
     Bad(String),
     Failed(String),
 }
 
-/// A line that was processed.
+/// The outcome of a line, with the details needed to report it.
 struct LineImportResult {
-    place: (String, String),
+    bucket_and_key: (String, String),
     number: u64,
     size: usize,
     outcome: LineOutcome,
@@ -88,7 +88,7 @@ pub(crate) fn run(
     cluster: &ClusterArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     let (source, length) = open(file.as_deref())?;
     let mut counts = ImportStats::default();
     let ended = runtime::block_on(async {
@@ -107,12 +107,12 @@ pub(crate) fn run(
         progress.finish();
         Ok(ended)
     })?;
-    if let Err(why) = ended {
+    if let Err(reason) = ended {
         return Err(Failure::new(format!(
-            "{why}\nAll preceding lines were imported; rerun the import to store the rest."
+            "{reason}\nAll preceding lines were imported; rerun the import to store the rest."
         )));
     }
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let ImportStats {
         stored,
         unchanged,
@@ -139,7 +139,7 @@ pub(crate) fn run(
     }
 }
 
-/// Opens the source. Also returns its length if that is known.
+/// Opens the input file or standard input. Also returns its length, if known.
 fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     let Some(path) = file else {
         let stdin = io::stdin();
@@ -148,9 +148,9 @@ fn open(file: Option<&Path>) -> Result<(Box<dyn Read + Send>, Option<u64>), Fail
         }
         return Ok((Box::new(stdin), None));
     };
-    let failed = |error: io::Error| Failure::io(format!("read {}", path.display()), &error);
-    let file = File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
+    let to_failure = |error: io::Error| Failure::io(format!("read {}", path.display()), &error);
+    let file = File::open(path).map_err(to_failure)?;
+    let metadata = file.metadata().map_err(to_failure)?;
     if metadata.is_dir() {
         return Err(Failure::new(format!(
             "{path} is a directory; use `quorate import --dir {path} BUCKET`",
@@ -173,110 +173,116 @@ async fn store_all(
 ) -> Result<(), String> {
     let mut waiting = Vec::<Line>::new().into_iter();
     let mut storing = FuturesOrdered::new();
-    // The keys that are being stored. Two lines for the same key must not be stored concurrently,
-    // because both values would then stay as siblings.
+    // The keys with a write in flight. Two lines for the same key must not be stored concurrently,
+    // because their values would become siblings.
     let mut busy: BTreeSet<(String, String)> = BTreeSet::new();
     let mut bytes = 0;
     let mut next: Option<(Line, Entry)> = None;
-    // Whether the line that is being stored creates a bucket. The lines after it wait, because
-    // their keys belong into that bucket.
+    // Whether the line in flight creates a bucket. Later lines must wait, because their keys may
+    // belong to that bucket.
     let mut is_creating = false;
-    // `broken` and `failed` are the reasons why no more lines are taken: a line that cannot be read
-    // or parsed, or a line that could not be stored. Requests in flight are awaited even then.
-    // Otherwise a late increment of a counter could take effect after the next import has read the
+    // Either error stops the intake of lines: `input_error` if a line cannot be read or parsed,
+    // `store_error` if one could not be stored. In-flight requests are still awaited, because a
+    // delayed counter increment could otherwise take effect after the next import has read the
     // counter.
-    let mut broken = None;
-    let mut failed = None;
-    let mut open = true;
+    let mut input_error = None;
+    let mut store_error = None;
+    let mut has_more_input = true;
     loop {
-        // Start as many requests as may be in flight.
-        while broken.is_none() && failed.is_none() {
+        // Start requests up to the in-flight limits.
+        while input_error.is_none() && store_error.is_none() {
             if next.is_none() {
                 let Some(line) = waiting.next() else {
                     break;
                 };
                 match Entry::parse(&line.text, lines.bucket.as_deref()) {
                     Ok(entry) => next = Some((line, entry)),
-                    Err(why) if lines.skip_invalid => report_skipped(counts, line.number, &why),
-                    Err(why) => broken = Some(format!("line {}: {why}", line.number)),
+                    Err(reason) if lines.skip_invalid => {
+                        report_skipped(counts, line.number, &reason)
+                    }
+                    Err(reason) => input_error = Some(format!("line {}: {reason}", line.number)),
                 }
                 continue;
             }
-            let free = next.take_if(|(line, entry)| {
-                let place = (entry.bucket.clone(), entry.key.clone());
+            let startable = next.take_if(|(line, entry)| {
+                let bucket_and_key = (entry.bucket.clone(), entry.key.clone());
                 let fits = storing.is_empty() || bytes + line.text.len() <= BYTES_IN_FLIGHT_MAX;
                 let is_bucket = matches!(entry.content, RecordPayload::Properties(_));
                 let may_begin = storing.is_empty() || !(is_bucket || is_creating);
-                storing.len() < IN_FLIGHT_MAX && fits && may_begin && busy.insert(place)
+                storing.len() < IN_FLIGHT_MAX && fits && may_begin && busy.insert(bucket_and_key)
             });
-            let Some((line, entry)) = free else {
+            let Some((line, entry)) = startable else {
                 break;
             };
             is_creating = matches!(entry.content, RecordPayload::Properties(_));
             bytes += line.text.len();
             storing.push_back(store(client.clone(), line, entry, options, timeout));
         }
-        if storing.is_empty() && failed.is_some() {
-            return failed.map_or(Ok(()), Err);
+        if storing.is_empty() && store_error.is_some() {
+            return store_error.map_or(Ok(()), Err);
         }
-        let wants_more = next.is_none() && broken.is_none() && failed.is_none() && open;
+        let wants_more =
+            next.is_none() && input_error.is_none() && store_error.is_none() && has_more_input;
         if storing.is_empty() && !wants_more && next.is_none() {
-            return broken.map_or(Ok(()), Err);
+            return input_error.map_or(Ok(()), Err);
         }
         tokio::select! {
             batch = batches.recv(), if wants_more => match batch {
                 Some(Ok(batch)) => waiting = batch.into_iter(),
-                Some(Err(ReadError::Unreadable(error))) => broken = Some(
+                Some(Err(ReadError::Unreadable(error))) => input_error = Some(
                     format!("failed to read input: {error}"),
                 ),
-                Some(Err(ReadError::TooLong(number))) => broken = Some(format!(
+                Some(Err(ReadError::TooLong(number))) => input_error = Some(format!(
                     "line {number} too long (limit {LINE_BYTES_MAX} bytes); check that the \
                      input is in JSON Lines format"
                 )),
-                None => open = false,
+                None => has_more_input = false,
             },
             Some(processed) = storing.next(), if !storing.is_empty() => {
-                let LineImportResult { place, number, size, outcome } = processed;
-                busy.remove(&place);
+                let LineImportResult { bucket_and_key, number, size, outcome } = processed;
+                busy.remove(&bucket_and_key);
                 bytes -= size;
-                if failed.is_some() {
-                    continue; // The next import repeats it, because it comes after the failed line.
+                if store_error.is_some() {
+                    // This line follows the failed one, so the next import will repeat it.
+                    continue;
                 }
                 match outcome {
                     LineOutcome::Bucket => {}
                     LineOutcome::Stored => counts.stored += 1,
                     LineOutcome::Unchanged => counts.unchanged += 1,
                     LineOutcome::Expired => counts.expired += 1,
-                    LineOutcome::Bad(why) if lines.skip_invalid => {
-                        report_skipped(counts, number, &why);
+                    LineOutcome::Bad(reason) if lines.skip_invalid => {
+                        report_skipped(counts, number, &reason);
                     }
-                    LineOutcome::Bad(why) | LineOutcome::Failed(why) => {
-                        let place = match &*place.1 {
-                            "" => format!("bucket '{}'", place.0),
-                            key => format!("key '{}'", output::escape(key)),
+                    LineOutcome::Bad(reason) | LineOutcome::Failed(reason) => {
+                        let (bucket, key) = bucket_and_key;
+                        let target = if key.is_empty() {
+                            format!("bucket '{bucket}'")
+                        } else {
+                            format!("key '{}'", output::escape(&key))
                         };
-                        failed = Some(format!("line {number}, {place}: {why}"));
+                        store_error = Some(format!("line {number}, {target}: {reason}"));
                         continue;
                     }
                 }
                 counts.bytes += size as u64;
                 progress.advance(size as u64);
             }
-            () = progress.due() => progress.print_line(),
+            () = progress.tick() => progress.print_line(),
         }
     }
 }
 
-fn report_skipped(counts: &mut ImportStats, number: u64, why: &str) {
+fn report_skipped(counts: &mut ImportStats, number: u64, reason: &str) {
     counts.bad += 1;
     if counts.bad <= REPORTED_MAX {
-        output::remark(&format!("skipped line {number}: {why}"));
+        output::remark(&format!("skipped line {number}: {reason}"));
     } else if counts.bad == REPORTED_MAX + 1 {
         output::remark("further skipped lines are not shown; see the summary for the total");
     }
 }
 
-/// The time of this machine's clock, in milliseconds since the Unix epoch.
+/// Returns the local wall-clock time in milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
@@ -301,7 +307,8 @@ async fn store(
                 if values.is_empty() {
                     break LineOutcome::Expired;
                 }
-                let (bucket, key) = (&*entry.bucket, &*entry.key);
+                let bucket = &*entry.bucket;
+                let key = &*entry.key;
                 replace_values(&client, bucket, key, values, options, timeout.timeout).await
             }
             RecordPayload::Properties(properties) => {
@@ -346,23 +353,24 @@ async fn store(
                 break LineOutcome::Expired;
             }
             RecordPayload::Crdt(stored) => {
-                let (bucket, key) = (&*entry.bucket, &*entry.key);
+                let bucket = &*entry.bucket;
+                let key = &*entry.key;
                 match change_crdt(&client, bucket, key, stored, options, timeout.timeout).await {
                     Ok(changed) => changed,
-                    Err(why) => break LineOutcome::Bad(why),
+                    Err(reason) => break LineOutcome::Bad(reason),
                 }
             }
         };
         match stored {
             Ok(true) => break LineOutcome::Stored,
             Ok(false) => break LineOutcome::Unchanged,
-            // The key has a value of another kind.
+            // The key already holds a value of a different type.
             Err(error @ Error::Decode { .. }) if is_crdt => {
                 break LineOutcome::Bad(error.to_string());
             }
             Err(error) => match rejection(&error) {
-                // The change is too large for one value, or the value has another kind than its
-                // bucket.
+                // Either the change exceeds the value size limit, or the value's type does not
+                // match the bucket kind.
                 Some(rejection)
                     if is_crdt && (rejection.is_conflict() || rejection.is_impossible()) =>
                 {
@@ -374,7 +382,7 @@ async fn store(
                          value_bytes_max on the nodes"
                     ));
                 }
-                // This line is wrong. Any other rejection would affect every line.
+                // These rejections are specific to this line. Any other would affect every line.
                 Some(rejection @ (Rejection::TooLarge { .. } | Rejection::Conflict(_))) => {
                     break LineOutcome::Bad(rejection.to_string());
                 }
@@ -402,7 +410,7 @@ async fn store(
         }
     };
     LineImportResult {
-        place: (entry.bucket, entry.key),
+        bucket_and_key: (entry.bucket, entry.key),
         number: line.number,
         size: line.text.len(),
         outcome,

@@ -94,7 +94,7 @@ impl InitArgs {
             base_port: self.base_port,
             valid: self
                 .validity
-                .valid()?
+                .lifetime()?
                 .unwrap_or(InitOptions::default().valid),
         };
         let report = quorate_server::init(&self.dir, &options).map_err(Failure::new)?;

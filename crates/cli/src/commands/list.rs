@@ -14,8 +14,8 @@ use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// Number of keys per request. Each request reads a little of every partition, so more keys per
-/// request cost less for each key. With fewer keys, the first ones arrive sooner.
+/// The number of keys per request. Every request reads from all partitions, so larger pages cost
+/// less per key, whereas smaller pages return the first keys sooner.
 const PAGE_KEYS: u32 = 4_000;
 
 /// List keys in a bucket
@@ -70,7 +70,7 @@ pub(crate) struct ListArgs {
     cluster: ClusterArgs,
 }
 
-/// How many bytes of lines are written at a time.
+/// The output buffer size in bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 impl ListArgs {
@@ -79,18 +79,14 @@ impl ListArgs {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
             if self.values {
                 let entries = self.configure(bucket.range());
-                let line = |entry: quorate_client::Entry| {
+                print(entries, |entry| {
                     let key = entry.key.clone();
-                    (lines(&self.bucket, entry, format), key)
-                };
-                print(entries, line).await
+                    (entry_lines(&self.bucket, entry, format), key)
+                })
+                .await
             } else {
-                let line = |key: &String| match format {
-                    Format::Table => output::quoted(key).into_owned(),
-                    Format::Json => output::escape(&json!({ "key": key }).to_string()).into(),
-                };
                 let keys = self.configure(bucket.keys().page_size(PAGE_KEYS));
-                print(keys, |key| (line(&key) + "\n", key)).await
+                print(keys, |key| (key_line(&key, format), key)).await
             }
         })
     }
@@ -116,8 +112,15 @@ impl ListArgs {
     }
 }
 
-/// The lines for a key with its values.
-pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) -> String {
+fn key_line(key: &str, format: Format) -> String {
+    match format {
+        Format::Table => format!("{}\n", output::quoted(key)),
+        Format::Json => format!("{}\n", output::escape(&json!({ "key": key }).to_string())),
+    }
+}
+
+/// Formats a key and its values as output lines.
+pub(super) fn entry_lines(bucket: &str, entry: quorate_client::Entry, format: Format) -> String {
     let key = entry.key.clone();
     let content = ndjson::RecordPayload::from(quorate_backup::BackupPayload::from(entry));
     if format == Format::Json {
@@ -129,23 +132,26 @@ pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) 
         return String::from_utf8_lossy(&entry.to_line()).into_owned();
     }
     let line = |value: &str| {
-        let (key, value) = (output::quoted(&key), output::escape(value));
+        let key = output::quoted(&key);
+        let value = output::escape(value);
         format!("{key}\t{value}\n")
     };
     match content {
-        ndjson::RecordPayload::Values(values) => {
-            let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
-                Ok(text) => line(text),
-                Err(_) => line(&format!("({} bytes, binary)", stored.value.data.len())),
-            };
-            values.iter().map(text).collect()
-        }
+        ndjson::RecordPayload::Values(values) => values
+            .iter()
+            .map(
+                |StoredValue { value, .. }| match std::str::from_utf8(&value.data) {
+                    Ok(text) => line(text),
+                    Err(_) => line(&format!("({} bytes, binary)", value.data.len())),
+                },
+            )
+            .collect(),
         ndjson::RecordPayload::Crdt(stored) => line(&stored.value.to_json().to_string()),
         ndjson::RecordPayload::Properties(_) => String::new(),
     }
 }
 
-/// Prints a range. `line` converts an item to its lines and its key.
+/// Prints a range. `line` maps each item to its output lines and its key.
 async fn print<T>(
     mut range: Range<T>,
     mut line: impl FnMut(T) -> (String, String),
@@ -153,7 +159,7 @@ async fn print<T>(
     let writer = Writer::start(Box::new(io::stdout()));
     let mut chunk = String::new();
     let mut last = None;
-    let ended = loop {
+    let outcome = loop {
         let item = match range.try_next().await {
             Ok(Some(item)) => item,
             Ok(None) => break Ok(()),
@@ -172,18 +178,18 @@ async fn print<T>(
     };
     let _ = writer.write(chunk.into_bytes(), last).await;
     let WriterStats { last, result } = writer.finish();
-    let ended = match result {
-        Ok(()) => ended.map_err(|error| error.to_string()),
+    let outcome = match result {
+        Ok(()) => outcome.map_err(|error| error.to_string()),
         Err(error) => Err(format!("failed to write output: {error}")),
     };
-    ended.map_err(|why| match last {
-        Some(last) => Failure::new(format!("{why}\n{}", how_to_continue(&last))),
-        None => Failure::new(why),
+    outcome.map_err(|reason| match last {
+        Some(last) => Failure::new(format!("{reason}\n{}", resume_hint(&last))),
+        None => Failure::new(reason),
     })
 }
 
-/// How to continue a listing whose last complete line belongs to this key.
-fn how_to_continue(last: &str) -> String {
+/// Explains how to resume a listing, given the last key that was printed completely.
+fn resume_hint(last: &str) -> String {
     format!(
         "to resume, rerun with: --after {}\nDiscard any output after this key before resuming.",
         output::shell_word(last)

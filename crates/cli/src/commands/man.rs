@@ -46,7 +46,8 @@ impl ManArgs {
     }
 }
 
-/// Writes the page of this command, and those of its subcommands: `quorate-bucket-create.1`.
+/// Recursively writes the pages of a command and its subcommands, such as
+/// `quorate-bucket-create.1`.
 fn write(
     dir: &Path,
     command: Command,

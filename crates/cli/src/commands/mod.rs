@@ -30,7 +30,6 @@ pub(crate) mod ready;
 pub(crate) mod repair;
 pub(crate) mod revoke;
 pub(crate) mod server;
-pub(crate) mod sim;
 pub(crate) mod start_marker;
 pub(crate) mod status;
 mod status_view;

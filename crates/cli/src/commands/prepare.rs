@@ -1,4 +1,4 @@
-//! `quorate prepare`: creates the files of a node in a container, and adds the node to the layout.
+//! `quorate prepare`: creates a containerized node's files, and adds the node to the layout.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// The pause between two attempts to add the node to the layout.
+/// The delay between attempts to add the node to the layout.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Provision a containerized node and add it to the cluster
@@ -55,14 +55,14 @@ pub(crate) struct PrepareArgs {
 
 impl PrepareArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let dir = std::path::absolute(&self.dir);
-        let dir = dir.map_err(|error| Failure::io("resolve the directory path", &error))?;
-        // Kubernetes passes an empty text if it does not know the zone.
+        let dir = std::path::absolute(&self.dir)
+            .map_err(|error| Failure::io("resolve the directory path", &error))?;
+        // Kubernetes passes an empty string if the zone is unknown.
         let zone = self.zone.as_deref().filter(|zone| !zone.is_empty());
-        let container = Container::new(&self.cluster, &self.name, &self.host, zone);
-        let container = container.map_err(Failure::new)?;
+        let container =
+            Container::new(&self.cluster, &self.name, &self.host, zone).map_err(Failure::new)?;
         let state = runtime::block_on(async {
-            // The first process of a container ignores signals that it does not handle.
+            // A container's PID 1 ignores signals for which it has no handler.
             let stop = runtime::stop_signal()?;
             tokio::select! {
                 state = Box::pin(self.prepare(&container, &dir)) => state,
@@ -77,7 +77,7 @@ impl PrepareArgs {
         }
     }
 
-    /// Returns what has happened to the node, for the output.
+    /// Creates the node's files or renews its certificate. Returns a description of the outcome.
     async fn prepare(&self, container: &Container, dir: &Path) -> Result<&'static str, Failure> {
         let state = if !dir.exists() {
             self.create(container, dir).await?;
@@ -93,20 +93,24 @@ impl PrepareArgs {
         Ok(state)
     }
 
-    /// `dir` appears with all of its files or not at all.
+    /// Creates `dir` atomically, so that it never exists with only some of its files.
     async fn create(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
         let parent = dir.parent().unwrap_or(Path::new("/"));
-        let temporary = || {
+        let create_temp_dir = || {
             tempfile::tempdir_in(parent).map_err(|error| Failure::io("create directory", &error))
         };
-        let (authority, seeds, node) = (container.authority(), container.seeds(), &container.node);
+        let authority = container.authority();
+        let seeds = container.seeds();
+        let node = &container.node;
         let generation = if container.is_founder {
             let current = generation::current(authority, &seeds, &Identity::Node(node.id.0)).await;
-            // It cannot wait, because no node responds in a new cluster.
-            current.unwrap_or_else(|why| {
+            // A founding node cannot wait for a response, because a new cluster has no running
+            // nodes.
+            current.unwrap_or_else(|error| {
                 output::remark(&format!(
-                    "Defaulting to certificate generation 0 (assuming a new cluster): {why}. If {} \
-                     was previously revoked, recreate its volume while another node is running.",
+                    "Defaulting to certificate generation 0 (assuming a new cluster): {error}. \
+                     If {} was previously revoked, recreate its volume while another node is \
+                     running.",
                     self.name
                 ));
                 0
@@ -115,13 +119,13 @@ impl PrepareArgs {
             self.retry(|| generation::for_new_volume(authority, &seeds, node.id))
                 .await
         };
-        let staging = temporary()?;
-        let made = staging.path();
+        let staging = create_temp_dir()?;
+        let staging_dir = staging.path();
         container
-            .write_node(made, generation)
+            .write_node(staging_dir, generation)
             .map_err(Failure::new)?;
         if !container.is_founder {
-            let scratch = temporary()?;
+            let scratch = create_temp_dir()?;
             let client_dir = self.client_dir.as_deref().unwrap_or(scratch.path());
             self.write_client(container, client_dir).await?;
             let cluster = ClusterArgs {
@@ -131,15 +135,16 @@ impl PrepareArgs {
             };
             self.retry(|| cluster::add(&cluster, node)).await;
         }
-        let moved = fs::rename(made, dir).and_then(|()| fs::File::open(parent)?.sync_all());
+        let moved = fs::rename(staging_dir, dir).and_then(|()| fs::File::open(parent)?.sync_all());
         moved.map_err(|error| Failure::io("move files to the node directory", &error))
     }
 
     async fn write_client(&self, container: &Container, dir: &Path) -> Result<(), Failure> {
-        let (seeds, cli) = (container.seeds(), Identity::Client(OPERATOR.to_owned()));
+        let seeds = container.seeds();
+        let cli = Identity::Client(OPERATOR.to_owned());
         let current = generation::current(container.authority(), &seeds, &cli).await;
-        // If all pods start at the same time, no node responds. The limit keeps a forged number
-        // revocable.
+        // If all pods start simultaneously, no node responds, so use the saved revocations. The cap
+        // ensures that a forged generation can still be revoked.
         let generation = current.unwrap_or_else(|_| {
             let saved = saved_revocations(&self.dir.join(&self.name).join("data"));
             saved.client(OPERATOR).min(u64::from(u32::MAX))
@@ -148,7 +153,7 @@ impl PrepareArgs {
         written.map_err(Failure::new)
     }
 
-    /// Tries until a step of the join succeeds, and prints each new reason why it does not.
+    /// Retries a step of the join until it succeeds, printing the error whenever it changes.
     async fn retry<T, F: Future<Output = Result<T, Failure>>>(&self, step: impl Fn() -> F) -> T {
         let mut last = String::new();
         loop {

@@ -54,7 +54,7 @@ pub(crate) struct PutArgs {
     ttl: TtlArgs,
 
     /// Metadata to store with the value; may be repeated
-    #[arg(long, value_name = "NAME=TEXT", value_parser = named_text)]
+    #[arg(long, value_name = "NAME=TEXT", value_parser = parse_metadata)]
     meta: Vec<(String, String)>,
 
     #[command(flatten)]
@@ -67,8 +67,8 @@ pub(crate) struct PutArgs {
 impl PutArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         let condition = self.condition.condition();
-        let keeps_ttl = matches!(self.ttl.lifetime(), Some(ExpirySpec::MsIfNew(_)));
-        if self.at.read.any() && condition.is_none() && !keeps_ttl {
+        let keeps_ttl = matches!(self.ttl.expiry(), Some(ExpirySpec::MsIfNew(_)));
+        if self.at.read.has_quorum() && condition.is_none() && !keeps_ttl {
             return Err(Failure::Usage(
                 "--r and --pr have no effect on an unconditional put; remove them, or add \
                  --if-absent, --if-present or --if-match"
@@ -82,7 +82,7 @@ impl PutArgs {
                 read.map_err(|error| Failure::io(format!("read {}", file.display()), &error))?
                     .into()
             }
-            (None, file) => standard_input(file.is_some())?,
+            (None, file) => read_standard_input(file.is_some())?,
         };
         let build = |bucket: Bucket, options, timeout| {
             let mut put = bucket
@@ -93,7 +93,7 @@ impl PutArgs {
             if let Some(context) = self.context {
                 put = put.context(context);
             }
-            if let Some(ttl) = self.ttl.lifetime() {
+            if let Some(ttl) = self.ttl.expiry() {
                 put = put.ttl(ttl);
             }
             if let Some(content_type) = self.content_type {
@@ -112,16 +112,16 @@ impl PutArgs {
                 "key": self.at.key,
                 "context": written.value.to_string(),
             });
-            let stored = output::with_token(stored, written.fencing_token());
-            output::json(&explain::with(stored, explanation.as_ref()))?;
+            let stored = output::with_fencing_token(stored, written.fencing_token());
+            output::json(&explain::with_explanation(stored, explanation.as_ref()))?;
         }
         Ok(())
     }
 }
 
-/// Reads the value from standard input. An empty one is rejected unless the user has named standard
-/// input: probably an argument is missing, as in `quorate put products/tea x`.
-fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
+/// Reads the value from standard input. Empty input is rejected unless the user passed `--file -`,
+/// because it usually indicates a missing argument, as in `quorate put products/tea x`.
+fn read_standard_input(is_explicit: bool) -> Result<Bytes, Failure> {
     let mut stdin = io::stdin().lock();
     if stdin.is_terminal() {
         output::remark("reading the value from the terminal; press Ctrl-D to finish");
@@ -130,7 +130,7 @@ fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
     stdin
         .read_to_end(&mut value)
         .map_err(|error| Failure::io("read standard input", &error))?;
-    if value.is_empty() && !is_named {
+    if value.is_empty() && !is_explicit {
         return Err(Failure::Usage(
             "missing value: standard input is empty; pass VALUE, or use --file - to store an \
              empty value"
@@ -140,7 +140,7 @@ fn standard_input(is_named: bool) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-fn named_text(argument: &str) -> Result<(String, String), String> {
+fn parse_metadata(argument: &str) -> Result<(String, String), String> {
     match argument.split_once('=') {
         Some((name, text)) if !name.is_empty() => Ok((name.to_owned(), text.to_owned())),
         _ => Err("expected NAME=TEXT".to_owned()),

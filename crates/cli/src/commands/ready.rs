@@ -12,11 +12,11 @@ use crate::options::{ClusterArgs, duration};
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// How long one attempt may take. A node that is starting rejects at once. A node that is stopped
-/// or behind a firewall does not respond.
+/// The timeout per attempt. A starting node rejects the probe immediately, but a stopped or
+/// firewalled node never responds.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
-/// The pause between two attempts. A node takes some hundred milliseconds to start. A shorter pause
-/// would take CPU time from it.
+/// The delay between attempts. A node takes a few hundred milliseconds to start, and polling faster
+/// would compete with it for CPU.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Wait until a node can serve requests
@@ -57,15 +57,15 @@ impl ReadyArgs {
         })
     }
 
-    /// Tries until the timeout. It reads the configuration again each time, because the files of
-    /// the cluster may not exist yet.
+    /// Polls until a node is ready or the timeout expires. Reloads the configuration on each
+    /// attempt, because the cluster's files may not exist yet.
     async fn wait(&self) -> Result<NodeDescription, Failure> {
-        let until = Instant::now() + self.timeout;
-        // The last attempt may have no time to find out more than an earlier one.
-        let mut last = Failure::new("no node responded");
+        let deadline = Instant::now() + self.timeout;
+        // Keep the previous error, because the deadline may cut the final attempt short.
+        let mut last_failure = Failure::new("no node responded");
         loop {
-            last = match self.cluster.load() {
-                Ok(config) => match timeout_at(until, attempt(config)).await {
+            last_failure = match self.cluster.load() {
+                Ok(config) => match timeout_at(deadline, probe_once(config)).await {
                     Ok(Ok(described)) => {
                         let Some(reason) = &described.not_ready else {
                             return Ok(described);
@@ -73,20 +73,20 @@ impl ReadyArgs {
                         Failure::new(format!("{} is not ready: {reason}", described.node))
                     }
                     Ok(Err(error)) => Failure::new(error),
-                    Err(_) => last,
+                    Err(_) => last_failure,
                 },
                 Err(failure) => failure,
             };
-            if Instant::now() + PAUSE >= until {
+            if Instant::now() + PAUSE >= deadline {
                 let within = humantime::format_duration(self.timeout);
                 output::remark(&format!("not ready within {within}"));
-                return Err(last);
+                return Err(last_failure);
             }
             sleep(PAUSE).await;
         }
     }
 }
 
-async fn attempt(config: ClientConfig) -> Result<NodeDescription, Error> {
+async fn probe_once(config: ClientConfig) -> Result<NodeDescription, Error> {
     Client::probe_endpoints(&config, ATTEMPT_MAX).await
 }

@@ -33,7 +33,7 @@ pub(crate) struct RepairArgs {
 
 impl RepairArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let (partitions, repaired) = runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let all = 0..client.layout().partitions();
@@ -47,7 +47,7 @@ impl RepairArgs {
             progress.finish();
             repaired.map(|repaired| (count, repaired))
         })?;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match format {
             Format::Json => output::json(&json!({
                 "partitions": partitions,
@@ -60,8 +60,8 @@ impl RepairArgs {
                 "unfinished": repaired.unfinished,
             }))?,
             Format::Table => {
-                for what in &repaired.unfinished {
-                    output::line(&format!("! {what}"))?;
+                for problem in &repaired.unfinished {
+                    output::line(&format!("! {problem}"))?;
                 }
                 let keys = match repaired.keys {
                     0 => "no differences found".to_owned(),
@@ -81,7 +81,7 @@ impl RepairArgs {
     }
 }
 
-/// Repairs one partition after the other, to show the progress and to leave room for other work.
+/// Repairs the partitions sequentially, to report progress and leave capacity for other work.
 async fn repair(
     client: &Client,
     partitions: Vec<u16>,
@@ -95,7 +95,7 @@ async fn repair(
         let repaired = loop {
             tokio::select! {
                 repaired = &mut request => break repaired.map_err(Failure::new)?,
-                () = progress.due() => progress.print_line(),
+                () = progress.tick() => progress.print_line(),
             }
         };
         progress.advance(repaired.bytes);

@@ -62,8 +62,8 @@ impl RevokeArgs {
         let outcomes = runtime::block_on(Box::pin(self.revoke()))?;
         let mut unconfirmed = Vec::new();
         for RevokeOutcome { node, failure } in &outcomes {
-            if let Some(why) = failure {
-                output::remark(&format!("{node}: {why}"));
+            if let Some(error) = failure {
+                output::remark(&format!("{node}: {error}"));
                 unconfirmed.push(node.as_str());
             }
         }
@@ -86,8 +86,8 @@ impl RevokeArgs {
             Some(dir) => {
                 let within = dir.join("ca");
                 let authority =
-                    CertificateAuthority::load(if within.is_dir() { &within } else { dir });
-                let authority = authority.map_err(Failure::new)?;
+                    CertificateAuthority::load(if within.is_dir() { &within } else { dir })
+                        .map_err(Failure::new)?;
                 generation::connect(&authority, &self.cluster.load()?.endpoints).await?
             }
         };
@@ -101,40 +101,45 @@ impl RevokeArgs {
                 Some(RevocationTarget::Certificate) => Some(CredentialKind::Certificate),
                 Some(RevocationTarget::Node) | None => None,
             };
-            let marked = access::change(&client, |table| {
+            let marked = access::update_table(&client, |table| {
                 Ok(table.revoke_kind(&self.name, kind.as_ref(), access::now_s()))
             });
-            if let Err(why) = marked.await {
-                output::remark(&format!("Backups may not include this revocation: {why}"));
+            if let Err(error) = marked.await {
+                output::remark(&format!("Backups may not include this revocation: {error}"));
             }
         }
-        let members = known.live.all().flat_map(Layout::nodes);
-        let members: BTreeMap<NodeId, NodeSpec> = members
+        let members: BTreeMap<NodeId, NodeSpec> = known
+            .live
+            .all()
+            .flat_map(Layout::nodes)
             .filter(|node| !known.live.is_dead(node.id))
             .map(|node| (node.id, node.clone()))
             .collect();
-        let members = Vec::from_iter(members.into_values());
+        let members: Vec<_> = members.into_values().collect();
         let mut outcomes = client.revoke(&members, &revoked).await;
-        // Only members spread revocations.
+        // Only members propagate revocations, so at least one must confirm.
         if outcomes.iter().all(|outcome| outcome.failure.is_some()) {
-            let why = outcomes.pop().and_then(|outcome| outcome.failure);
+            let error = outcomes.pop().and_then(|outcome| outcome.failure);
             return Err(Failure::new(format!(
                 "revocation of {} not confirmed by any member: {}; retry the command",
                 self.name,
-                why.unwrap_or_default()
+                error.unwrap_or_default()
             )));
         }
-        let remains = |node: &&NonMember| !node.is_duplicate && revoked.node(node.id) == 0;
-        let others = Vec::from_iter(others.iter().filter(remains).map(spec_for_dialling));
+        let others: Vec<_> = others
+            .iter()
+            .filter(|node| !node.is_duplicate && revoked.node(node.id) == 0)
+            .map(non_member_spec)
+            .collect();
         outcomes.extend(client.revoke(&others, &revoked).await);
-        outcomes.extend(running.err().map(|why| RevokeOutcome {
+        outcomes.extend(running.err().map(|error| RevokeOutcome {
             node: "nodes outside the layout".to_owned(),
-            failure: Some(why.to_string()),
+            failure: Some(error.to_string()),
         }));
         Ok(outcomes)
     }
 
-    /// Finds what to revoke. Changes nothing.
+    /// Resolves the name to the revocations to send, without modifying the cluster.
     async fn resolve(
         &self,
         client: &Client,
@@ -185,7 +190,7 @@ impl RevokeArgs {
             }
             is_repeated |= before.node(id) > 0;
             let next = before.node(id).saturating_add(1);
-            revoked.revoke_node(id, next.max(generation::after_removal(known)));
+            revoked.revoke_node(id, next.max(generation::above_former_members(known)));
         }
         if revoked.is_empty() {
             return Err(Failure::NotFound(format!(
@@ -200,8 +205,8 @@ impl RevokeArgs {
         Ok(revoked)
     }
 
-    /// Rejects an invalid name or that of a token. An unknown name causes only a warning, because
-    /// the table may have been overwritten.
+    /// Rejects a name that is invalid or belongs to a token. An unknown name only causes a warning,
+    /// because the access table may have been overwritten.
     async fn check_certificate(&self, client: &Client) -> Result<(), Failure> {
         let name = &self.name;
         AccessTable::check_name(name).map_err(Failure::Usage)?;
@@ -221,28 +226,28 @@ impl RevokeArgs {
         Ok(())
     }
 
-    /// The revocations of the access table's entries with this name. This includes entries that are
-    /// marked already, so a repeated command finishes the work.
+    /// Returns the revocations for all access table entries with this name. Entries already marked
+    /// as revoked are included, so that rerunning the command completes an interrupted revocation.
     async fn look_up(&self, client: &Client) -> Result<Revocations, Failure> {
         let client = client.for_commands();
-        let mut found = access::read(&client).await;
+        let mut found = access::read_table(&client).await;
         if found.is_err() {
             output::remark(
                 "Quorum unavailable: reading from one replica, which may be missing recent \
                  credentials.",
             );
-            found = access::read_from(&client, Quorum::Count(1)).await;
+            found = access::read_table_with_quorum(&client, Quorum::Count(1)).await;
         }
-        let (table, _) = found.map_err(|why| {
+        let (table, _) = found.map_err(|error| {
             Failure::new(format!(
-                "failed to read the access table: {why}; use --kind to revoke a certificate or \
+                "failed to read the access table: {error}; use --kind to revoke a certificate or \
                  node"
             ))
         })?;
         Ok(table.revocations_of(&self.name))
     }
 
-    /// The present, former and enrolled nodes with this name.
+    /// Returns the ids of all current, former and enrolled nodes with this name.
     fn nodes(
         &self,
         known: &NodeLayoutStatus,
@@ -250,7 +255,7 @@ impl RevokeArgs {
     ) -> Result<BTreeSet<NodeId>, Failure> {
         let file = self.cluster.file()?;
         let enrolled = quorate_server::enrolled(file.parent().unwrap_or(Path::new("")));
-        // Not every operator may read the CA directory.
+        // The operator may lack permission to read the CA directory.
         let enrolled = enrolled.unwrap_or_default();
         let past = known.history.iter().flat_map(|past| &past.nodes);
         let members = known.live.all().flat_map(Layout::nodes).chain(past);
@@ -261,7 +266,7 @@ impl RevokeArgs {
     }
 }
 
-fn spec_for_dialling(node: &NonMember) -> NodeSpec {
+fn non_member_spec(node: &NonMember) -> NodeSpec {
     NodeSpec {
         id: node.id,
         name: node.name.clone(),

@@ -36,8 +36,8 @@ pub(crate) struct ServerArgs {
     keys: ConfigFlags<false>,
 }
 
-/// A flag for each key of the configuration, generated from the server's table. With `GATEWAY`,
-/// only for the keys that a gateway without a node has too.
+/// One flag per configuration key, generated from the server's key table. With `GATEWAY`, only the
+/// keys that apply to a standalone gateway are included.
 pub(super) struct ConfigFlags<const GATEWAY: bool>(pub(super) BTreeMap<String, String>);
 
 impl<const GATEWAY: bool> ConfigFlags<GATEWAY> {
@@ -107,13 +107,13 @@ impl ServerArgs {
     }
 }
 
-/// The environment variables that are valid UTF-8. No valid setting needs the others.
+/// Returns the environment variables that are valid UTF-8. Others cannot hold a valid setting.
 pub(super) fn environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// Runs the nodes until they have ended. On SIGHUP they read their certificate files again.
+/// Runs the nodes until they exit. SIGHUP reloads their certificates.
 fn run_nodes(configs: Vec<NodeConfig>) -> Result<(), Failure> {
     let count = configs.len();
     runtime::block_on(async move {

@@ -69,7 +69,7 @@ impl ForceStartArgs {
     }
 }
 
-/// The first node of a configuration. Colocated nodes follow it.
+/// Loads the configuration of the first node in the file. Its colocated nodes follow its lead.
 fn first_node(path: &Path) -> Result<NodeConfig, Failure> {
     let nodes = NodeConfig::load_all(path, environment(), BTreeMap::new());
     Ok(nodes.map_err(Failure::new)?.remove(0))
@@ -82,15 +82,18 @@ fn submit(
     success: &str,
     format: Format,
 ) -> Result<(), Failure> {
-    let (name, dir) = (&node.name, &node.data_dir);
-    let outcome = marker.write(dir).and_then(|()| await_outcome(dir));
-    let outcome = outcome.map_err(|error| {
-        Failure::new(format!(
-            "failed to access data directory {}: {error}; run this on the node's machine, as \
-             the node's user",
-            dir.display()
-        ))
-    })?;
+    let name = &node.name;
+    let dir = &node.data_dir;
+    let outcome = marker
+        .write(dir)
+        .and_then(|()| await_outcome(dir))
+        .map_err(|error| {
+            Failure::new(format!(
+                "failed to access data directory {}: {error}; run this on the node's machine, as \
+                 the node's user",
+                dir.display()
+            ))
+        })?;
     let (outcome, text) = match outcome {
         StartOutcome::Accepted => ("accepted", success.to_owned()),
         StartOutcome::Pending => (
@@ -112,7 +115,8 @@ fn submit(
     }
 }
 
-/// Waits even if the node is not running, because its service may have just been started.
+/// Waits for the node's response, even if the node is not running, because its service may be
+/// starting.
 fn await_outcome(data_dir: &Path) -> io::Result<StartOutcome> {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     loop {

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::{MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, span_text};
+use quorate_protocol::{
+    MaintenanceProgress, MaintenanceTask, NonMember, RegionLink, format_seconds,
+};
 use quorate_report::{
     MachineMap, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
     Warning, WarningCode, group_in_order, host_of,
@@ -123,34 +125,34 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
         output::warnings(&overview.warnings)?;
         output::line("")?;
     }
-    let all = Columns::of(overview, is_grouped && !each_node);
-    let mut left_out = Vec::new();
-    let mut text = all.without(&left_out);
-    // Leave out the least important columns first.
+    let all = Columns::new(overview, is_grouped && !each_node);
+    let mut hidden = Vec::new();
+    let mut text = all.render_without(&hidden);
+    // Hide the least important columns until the table fits the terminal.
     for name in ["WEIGHT", "ZONE", "REGION", "VERSION", "ID", "REPAIRED"] {
         let width = text.lines().map(|line| line.chars().count()).max();
         if output::width().is_none_or(|room| width <= Some(room)) {
             break;
         }
         if all.0.iter().any(|(heading, _)| *heading == name) {
-            left_out.push(name);
+            hidden.push(name);
         }
-        text = all.without(&left_out);
+        text = all.render_without(&hidden);
     }
     output::lines(&text)?;
-    if !left_out.is_empty() {
-        left_out.sort_unstable();
-        let names = left_out.join(", ").to_lowercase();
+    if !hidden.is_empty() {
+        hidden.sort_unstable();
+        let names = hidden.join(", ").to_lowercase();
         output::remark(&format!(
             "(Columns hidden to fit the terminal: {names}. Use -o json to see all.)"
         ));
     }
     output::line("")?;
     if !overview.links.is_empty() {
-        output::lines(&between_regions(&overview.links))?;
+        output::lines(&region_links_table(&overview.links))?;
         output::line("")?;
     }
-    for line in background_work(&overview.nodes) {
+    for line in background_task_lines(&overview.nodes) {
         output::line(&line)?;
     }
     output::warnings(&overview.notes)?;
@@ -163,41 +165,48 @@ fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A line for each kind of background work that is under way, about the node that is last in it.
-fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
+/// Returns one line per kind of running background task, describing the slowest node.
+fn background_task_lines(nodes: &[NodeOverview]) -> Vec<String> {
     let mut by_kind: BTreeMap<MaintenanceTask, Vec<(&MaintenanceProgress, &str)>> = BTreeMap::new();
     for node in nodes {
         let report = node.reported.iter();
         let work = report.flat_map(|report| &report.maintenance.work);
         for progress in work {
-            let alike = by_kind.entry(progress.work).or_default();
-            alike.push((progress, &node.name));
+            let tasks = by_kind.entry(progress.work).or_default();
+            tasks.push((progress, &node.name));
         }
     }
-    let line = |all: &Vec<(&MaintenanceProgress, &str)>| {
-        let (last, name) = all.iter().min_by_key(|(progress, _)| progress.percent)?;
-        let what = match last.work {
-            MaintenanceTask::Copy => "Copying partitions",
-            MaintenanceTask::LoadTrees => "Loading Merkle trees",
-            MaintenanceTask::Purge => "Deleting dropped buckets",
-            MaintenanceTask::Scrub => "Scrubbing",
-        };
-        let left = last.remaining_seconds.map(span_text);
-        let left = left.map_or(String::new(), |span| format!(", about {span} left"));
-        let others = match all.len() {
-            1 => String::new(),
-            count => format!(" (slowest of {count} nodes)"),
-        };
-        Some(format!(
-            "{what}: {name} is at {} %{left}{others}.",
-            last.percent
-        ))
-    };
-    let lines = by_kind.values().filter_map(line);
-    lines.chain(gc_backlog(nodes)).collect()
+    by_kind
+        .values()
+        .filter_map(|tasks| slowest_task_line(tasks))
+        .chain(gc_backlog(nodes))
+        .collect()
 }
 
-/// A line about the node with the oldest backlog of garbage collection, from one second on.
+/// Describes the least advanced of several tasks of one kind, each paired with its node's name.
+fn slowest_task_line(tasks: &[(&MaintenanceProgress, &str)]) -> Option<String> {
+    let (slowest, name) = tasks.iter().min_by_key(|(progress, _)| progress.percent)?;
+    let activity = match slowest.work {
+        MaintenanceTask::Copy => "Copying partitions",
+        MaintenanceTask::LoadTrees => "Loading Merkle trees",
+        MaintenanceTask::Purge => "Deleting dropped buckets",
+        MaintenanceTask::Scrub => "Scrubbing",
+    };
+    let remaining = match slowest.remaining_seconds {
+        Some(seconds) => format!(", about {} left", format_seconds(seconds)),
+        None => String::new(),
+    };
+    let others = match tasks.len() {
+        1 => String::new(),
+        count => format!(" (slowest of {count} nodes)"),
+    };
+    Some(format!(
+        "{activity}: {name} is at {} %{remaining}{others}.",
+        slowest.percent
+    ))
+}
+
+/// Describes the node with the oldest garbage collection backlog, if it is at least one second old.
 fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
     let ages = nodes.iter().filter_map(|node| {
         let seconds = node.reported.as_ref()?.maintenance.gc_backlog_seconds?;
@@ -207,26 +216,34 @@ fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
     Some(format!(
         "Tombstone garbage collection: {name} is {} behind (requires all replicas to be \
          reachable).",
-        span_text(seconds)
+        format_seconds(seconds)
     ))
 }
 
-/// The table's columns: a heading, and a text for each row.
+/// The status table by column: each entry holds a heading and one cell per row.
 struct Columns(Vec<(&'static str, Vec<String>)>);
 
 impl Columns {
-    fn of(overview: &Overview, by_machine: bool) -> Columns {
-        let (away, here): (Vec<_>, Vec<_>) = overview
+    fn new(overview: &Overview, by_machine: bool) -> Columns {
+        let (unreachable, reachable): (Vec<_>, Vec<_>) = overview
             .regions
             .iter()
             .partition(|region| region.state == RegionState::Unreachable);
-        let is_here = |node: &&NodeOverview| here.iter().any(|region| region.name == node.region);
         let machines = machines(overview);
-        let mut members = group_in_order(overview.nodes.iter().filter(is_here), |n| &n.machine);
+        let listed_nodes = overview
+            .nodes
+            .iter()
+            .filter(|node| reachable.iter().any(|region| region.name == node.region));
+        let mut members = group_in_order(listed_nodes, |node| &node.machine);
         if machines.are_shared() {
-            let named = overview.warnings.iter().flat_map(|w| &w.nodes);
-            let named: BTreeSet<&str> = named.map(String::as_str).collect();
-            let health = |n: &&NodeOverview| (n.state == NodeState::Up, !named.contains(&*n.name));
+            let with_warnings: BTreeSet<&str> = overview
+                .warnings
+                .iter()
+                .flat_map(|w| &w.nodes)
+                .map(String::as_str)
+                .collect();
+            let health =
+                |n: &&NodeOverview| (n.state == NodeState::Up, !with_warnings.contains(&*n.name));
             members
                 .iter_mut()
                 .for_each(|nodes| nodes.sort_by_key(health));
@@ -240,9 +257,9 @@ impl Columns {
             }
         });
         let members = members.iter().map(|nodes| row(nodes));
-        let away = away
+        let regions = unreachable
             .into_iter()
-            .map(|region| away_region_row(region, overview));
+            .map(|region| unreachable_region_row(region, overview));
         let non_members = group_in_order(&overview.non_members, |node| {
             if by_machine {
                 (host_of(&node.quic), node.is_duplicate.then_some(node.id))
@@ -252,15 +269,15 @@ impl Columns {
         });
         let non_members = non_members.iter().map(|nodes| non_member_row(nodes));
         let rows: Vec<[String; HEADINGS.len()]> = if machines.are_shared() {
-            away.chain(members).chain(non_members).collect()
+            regions.chain(members).chain(non_members).collect()
         } else {
-            members.chain(away).chain(non_members).collect()
+            members.chain(regions).chain(non_members).collect()
         };
-        let column = |(at, heading): (usize, &'static str)| {
-            let texts = rows.iter().map(|row| row[at].clone());
-            (heading, texts.collect())
-        };
-        let mut columns: Vec<_> = HEADINGS.into_iter().enumerate().map(column).collect();
+        let mut columns: Vec<(&'static str, Vec<String>)> = Vec::new();
+        for (index, heading) in HEADINGS.into_iter().enumerate() {
+            let cells = rows.iter().map(|row| row[index].clone()).collect();
+            columns.push((heading, cells));
+        }
         if by_machine {
             columns.retain(|(heading, _)| *heading != "ID");
             columns.sort_by_key(|(heading, _)| *heading != "MACHINE");
@@ -271,16 +288,16 @@ impl Columns {
         Columns(columns)
     }
 
-    fn without(&self, left_out: &[&str]) -> String {
-        let shown = || {
-            self.0
-                .iter()
-                .filter(|(heading, _)| !left_out.contains(heading))
-        };
-        let headings: Vec<&str> = shown().map(|(heading, _)| *heading).collect();
+    fn render_without(&self, hidden: &[&str]) -> String {
+        let visible: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(heading, _)| !hidden.contains(heading))
+            .collect();
+        let headings: Vec<&str> = visible.iter().map(|(heading, _)| *heading).collect();
         let mut table = output::table(&headings);
-        for at in 0..self.0[0].1.len() {
-            table.add_row(shown().map(|(_, texts)| &texts[at]));
+        for index in 0..self.0[0].1.len() {
+            table.add_row(visible.iter().map(|(_, cells)| &cells[index]));
         }
         table.trim_fmt()
     }
@@ -292,7 +309,8 @@ const HEADINGS: [&str; 14] = [
     "DISK", "HINTS", "REPAIRED", "VERSION",
 ];
 
-/// The name and address of a node, or the number and host of several nodes.
+/// Returns the NAME and ADDRESS cells: a single node's name and address, or a group's size and
+/// host.
 fn name_and_address(count: usize, name: &str, address: &str) -> (String, String) {
     match count {
         1 => (name.to_owned(), address.to_owned()),
@@ -300,11 +318,11 @@ fn name_and_address(count: usize, name: &str, address: &str) -> (String, String)
     }
 }
 
-/// The row for one or more nodes that have the same machine and state.
+/// Returns the row for one or more nodes with the same machine and state.
 fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     let first = nodes[0];
     let report: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
-    let sum = |of: fn(&ReportedStatus) -> u64| report.iter().copied().map(of).sum::<u64>();
+    let sum = |field: fn(&ReportedStatus) -> u64| report.iter().copied().map(field).sum::<u64>();
     let if_reported = |text: String| {
         if report.is_empty() {
             "-".to_owned()
@@ -314,7 +332,8 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
     };
     let state = match report.iter().map(|report| report.uptime_s).min() {
         Some(uptime_s) if first.reason.is_none() => {
-            let since = humantime::format_duration(Duration::from_secs(coarse(uptime_s)));
+            let since =
+                humantime::format_duration(Duration::from_secs(round_to_largest_unit(uptime_s)));
             format!("up {}", since.to_string().replace(' ', ""))
         }
         _ => first.state.word().to_owned(),
@@ -340,22 +359,27 @@ fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
         }),
         if_reported(output::human_bytes(sum(|report| report.disk_bytes))),
         if_reported(sum(|report| report.hints.iter().map(|hints| hints.count).sum()).to_string()),
-        repaired(&report),
-        if_reported(Vec::from_iter(versions).join(",")),
+        repair_status(&report),
+        if_reported(versions.into_iter().collect::<Vec<_>>().join(",")),
     ]
 }
 
-/// The row for all nodes of a region of which no node responds.
-fn away_region_row(region: &RegionOverview, overview: &Overview) -> [String; HEADINGS.len()] {
+/// Returns the single row that represents an unreachable region.
+fn unreachable_region_row(
+    region: &RegionOverview,
+    overview: &Overview,
+) -> [String; HEADINGS.len()] {
     let nodes = overview.nodes.iter();
-    let share = nodes.filter(|node| node.region == region.name);
-    let share: f64 = share.map(|node| node.ownership).sum();
+    let share: f64 = nodes
+        .filter(|node| node.region == region.name)
+        .map(|node| node.ownership)
+        .sum();
     HEADINGS.map(|heading| match heading {
         "NAME" if region.nodes == 1 => region.unavailable_nodes.concat(),
         "NAME" => format!("{} nodes in {}", region.nodes, region.name),
         "REGION" => region.name.clone(),
         "STATE" => match region.unreachable_s {
-            Some(seconds) => format!("unreachable {}", span_text(seconds)),
+            Some(seconds) => format!("unreachable {}", format_seconds(seconds)),
             None => "unreachable".to_owned(),
         },
         "OWNS" => format!("{:.1}%", share * 100.0),
@@ -363,21 +387,21 @@ fn away_region_row(region: &RegionOverview, overview: &Overview) -> [String; HEA
     })
 }
 
-/// Creates a table with a line for each pair of regions.
-fn between_regions(links: &[RegionLink]) -> String {
+/// Renders a table with one row per pair of regions.
+fn region_links_table(links: &[RegionLink]) -> String {
     let mut table = output::table(&["FROM", "TO", "RTT", "SENT", "LAG"]);
     for link in links {
         let round_trip = match link.round_trip_us {
             0 => "-".to_owned(),
             us @ 1..10_000 => format!("{:.1}ms", us as f64 / 1e3),
-            us => time(us.div_ceil(1_000)),
+            us => format_millis(us.div_ceil(1_000)),
         };
         table.add_row([
             link.from.clone(),
             link.to.clone(),
             round_trip,
             format!("{}/s", output::human_bytes(link.bytes_per_second)),
-            time(link.lag_ms),
+            format_millis(link.lag_ms),
         ]);
     }
     table.trim_fmt()
@@ -385,14 +409,14 @@ fn between_regions(links: &[RegionLink]) -> String {
 
 /// Formats a duration: in milliseconds below one second, and otherwise in the largest unit and the
 /// next smaller one.
-fn time(ms: u64) -> String {
+fn format_millis(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms}ms"),
-        _ => span_text(ms / 1_000),
+        _ => format_seconds(ms / 1_000),
     }
 }
 
-/// The row for one or more nodes of a host that are in no layout. Little is known about them.
+/// Returns the row for one or more non-member nodes on the same host. Most columns are unknown.
 fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
     let node = nodes[0];
     let (name, address) = name_and_address(nodes.len(), &node.name, &node.quic);
@@ -406,9 +430,9 @@ fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
     })
 }
 
-/// The age of the least recent successful anti-entropy exchange, over all replica pairs of these
-/// nodes. Or the number of partitions that they are recovering after data loss.
-fn repaired(report: &[&ReportedStatus]) -> String {
+/// Returns the REPAIRED cell: the age of the least recent successful anti-entropy exchange over all
+/// replica pairs of these nodes, or the number of partitions being recovered after data loss.
+fn repair_status(report: &[&ReportedStatus]) -> String {
     let recovering: u64 = report
         .iter()
         .map(|report| report.maintenance.recovering)
@@ -421,14 +445,16 @@ fn repaired(report: &[&ReportedStatus]) -> String {
         None => "-".to_owned(),
         Some(oldest) if oldest.never => "not yet".to_owned(),
         Some(oldest) => {
-            let ago = humantime::format_duration(Duration::from_secs(coarse(oldest.seconds)));
+            let ago = humantime::format_duration(Duration::from_secs(round_to_largest_unit(
+                oldest.seconds,
+            )));
             format!("{} ago", ago.to_string().replace(' ', ""))
         }
     }
 }
 
 /// Rounds seconds down to whole days, hours or minutes, because the column is narrow.
-fn coarse(seconds: u64) -> u64 {
+fn round_to_largest_unit(seconds: u64) -> u64 {
     let unit = match seconds {
         0..60 => 1,
         60..3_600 => 60,
@@ -496,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_of_a_machine_is_one_line() {
+    fn warnings_are_grouped_by_machine() {
         let Overview {
             warnings, notes, ..
         } = overview();
@@ -510,16 +536,19 @@ mod tests {
             (WarningCode::NodeNotJoined, "node-97", 16),
         ];
         let all = [warnings, notes].concat();
-        let found = all.iter().map(|w| (w.code, &*w.nodes[0], w.nodes.len()));
-        assert_eq!(Vec::from_iter(found), expected);
+        let found: Vec<_> = all
+            .iter()
+            .map(|w| (w.code, &*w.nodes[0], w.nodes.len()))
+            .collect();
+        assert_eq!(found, expected);
     }
 
     #[test]
     fn machines_with_problems_come_first() {
         let overview = overview();
-        let left_out = ["ADDRESS", "REGION", "ZONE", "OWNS", "HINTS", "REPAIRED"];
+        let hidden = ["ADDRESS", "REGION", "ZONE", "OWNS", "HINTS", "REPAIRED"];
         assert_eq!(
-            Columns::of(&overview, true).without(&left_out),
+            Columns::new(&overview, true).render_without(&hidden),
             "MACHINE  NODES     STATE         WEIGHT  KEYS   DISK       VERSION\n\
              db3      node-40   down          1       -      -          -\n\
              db3      15 nodes  up 33m        15      15000  15.00 GiB  0.2.0\n\
@@ -530,7 +559,7 @@ mod tests {
              db4      16 nodes  up 49m        16      16000  16.00 GiB  0.2.0\n\
              -        16 nodes  not a member  -       -      -          -"
         );
-        let each_node = Columns::of(&overview, false).without(&[]);
+        let each_node = Columns::new(&overview, false).render_without(&[]);
         assert_eq!(each_node.lines().count(), 1 + 96 + 16);
     }
 }

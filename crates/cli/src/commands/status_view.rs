@@ -1,6 +1,7 @@
-//! Chooses the node whose view of the cluster `quorate status` shows.
+//! Selects the node whose view of the cluster is shown by `quorate status`.
 //!
-//! A node on the minority side of a network partition sees an outage that most clients do not have.
+//! A node on the minority side of a network partition reports an outage that most clients do not
+//! experience.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::options::ClusterArgs;
 /// The maximum number of other nodes to query. Each of them queries the whole cluster.
 const ALTERNATIVES_MAX: usize = 5;
 
-/// The time to connect to another node and get its status, which it collects within about a second.
-/// During a real outage, this delays the command.
+/// The timeout for connecting to another node and fetching its status, which takes the node about a
+/// second to collect. During a real outage, this delays the command.
 const ALTERNATIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The cluster status according to one node.
@@ -27,13 +28,14 @@ pub(super) struct StatusView {
     /// A client that sends its requests to that node.
     pub(super) client: Client,
     pub(super) status: ClusterStatus,
-    /// The names of the nodes that responded in the other views, and so are running.
+    /// The names of the nodes that responded in other views, and are therefore running.
     pub(super) seen_elsewhere: BTreeSet<String>,
 }
 
 impl StatusView {
-    /// Queries the first reachable node. If it reaches no majority and the user has not chosen it
-    /// with `--endpoint`, also queries other nodes, and returns the view with the most members.
+    /// Queries the first reachable node. If that node cannot reach a majority and was not selected
+    /// with `--endpoint`, also queries other nodes, and returns the view with the most responding
+    /// members.
     pub(super) async fn collect(cluster: &ClusterArgs) -> Result<StatusView, Failure> {
         let mut best = StatusView::query(cluster.clone()).await?;
         if !cluster.endpoints.is_empty() || best.has_majority() {
@@ -82,16 +84,19 @@ impl StatusView {
 
     fn responding_members(&self) -> usize {
         let layout = self.client.layout();
-        let members = layout.nodes().iter();
-        members.filter(|node| self.has_responded(node)).count()
+        layout
+            .nodes()
+            .iter()
+            .filter(|node| self.has_responded(node))
+            .count()
     }
 
     fn has_majority(&self) -> bool {
         self.responding_members() > self.client.layout().nodes().len() / 2
     }
 
-    /// The addresses of some members that did not respond. They are on different machines, and
-    /// spread over the layout, because neighbours tend to fail together.
+    /// Returns the addresses of a sample of the members that did not respond. They are on different
+    /// machines and spread across the layout, because neighbours tend to fail together.
     fn alternatives(&self) -> Vec<String> {
         let layout = self.client.layout();
         let mut machines = BTreeSet::new();

@@ -56,14 +56,15 @@ struct FileComparison {
     key: String,
     bytes: u64,
     /// The mismatch, or `None` if the value is correct.
-    wrong: Option<String>,
+    mismatch: Option<String>,
 }
 
 impl VerifyArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut problems = ErrorReport::default();
-        let (mut intact, mut bytes) = (0u64, 0u64);
+        let mut intact = 0u64;
+        let mut bytes = 0u64;
         let options = self.read.into_options(Options::default());
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
@@ -76,12 +77,13 @@ impl VerifyArgs {
                     self.timeout,
                 )
             };
-            let done = |problems: &mut ErrorReport, outcome: FileComparison| match outcome.wrong {
+            let done = |problems: &mut ErrorReport, outcome: FileComparison| match outcome.mismatch
+            {
                 None => {
                     intact += 1;
                     bytes += outcome.bytes;
                 }
-                Some(wrong) => problems.fail(&outcome.key, &wrong),
+                Some(mismatch) => problems.fail(&outcome.key, &mismatch),
             };
             feed::process_files(
                 self.source.dirs,
@@ -92,7 +94,7 @@ impl VerifyArgs {
             )
             .await
         })?;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match format {
             Format::Json => output::json(&json!({
                 "bucket": self.bucket,
@@ -115,7 +117,7 @@ impl VerifyArgs {
     }
 }
 
-/// Reads one key, with retries, and compares it.
+/// Reads a file's key, with retries, and compares the value with the file.
 async fn compare(
     client: Client,
     bucket: String,
@@ -124,7 +126,7 @@ async fn compare(
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> FileComparison {
     let mut retries = RetryState::default();
-    let wrong = loop {
+    let mismatch = loop {
         match client
             .bucket(&bucket)
             .get(&item.key)
@@ -154,13 +156,14 @@ async fn compare(
     FileComparison {
         key: item.key,
         bytes: item.data.len() as u64,
-        wrong,
+        mismatch,
     }
 }
 
 /// Describes the difference between a file and its stored value. `None` if they are equal.
 fn difference(file: &[u8], value: &[u8]) -> Option<String> {
-    let (expected, found) = (blake3::hash(file), blake3::hash(value));
+    let expected = blake3::hash(file);
+    let found = blake3::hash(value);
     if expected == found {
         return None;
     }

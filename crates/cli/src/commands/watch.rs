@@ -5,7 +5,7 @@ use std::io;
 use quorate_client::WatchEvent;
 use serde_json::json;
 
-use super::list::lines;
+use super::list::entry_lines;
 use crate::failure::Failure;
 use crate::lines::Writer;
 use crate::options::ClusterArgs;
@@ -53,14 +53,14 @@ impl WatchArgs {
                 output::remark(&format!("watching {watched} in bucket {:?}", self.bucket));
             }
             let writer = Writer::start(Box::new(io::stdout()));
-            let ended = loop {
+            let outcome = loop {
                 let event = match watch.try_next().await {
                     Ok(Some(event)) => event,
                     Ok(None) => break Ok(()),
-                    Err(error) => break Err(Failure::of_request(&error)),
+                    Err(error) => break Err(Failure::from_client_error(&error)),
                 };
                 let text = match (event, format) {
-                    (WatchEvent::Value(entry), _) => lines(&self.bucket, entry, format),
+                    (WatchEvent::Value(entry), _) => entry_lines(&self.bucket, entry, format),
                     (WatchEvent::Absent(key), Format::Table) => {
                         format!("{}\t(absent)\n", output::quoted(&key))
                     }
@@ -77,7 +77,7 @@ impl WatchArgs {
             };
             let written = writer.finish().result;
             written.map_err(|error| Failure::io("write", &error))?;
-            ended
+            outcome
         })
     }
 }

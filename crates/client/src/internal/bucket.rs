@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::explain::ExplainOutput;
 use crate::options::{condition_options, context_option, write_options};
-use crate::requests::{RequestBuilder, impl_request, unexpected};
+use crate::requests::{RequestBuilder, impl_request, unexpected_response};
 use crate::writes::PutRequest;
 
 /// An atomic put of several siblings. Await it to get a context that covers only them.
@@ -21,25 +21,25 @@ pub struct RestoreRequest {
 
 #[doc(hidden)]
 impl Bucket {
-    /// Shows, creates, changes or drops the bucket. Returns its properties afterwards. After a
-    /// drop, these are those of its next generation.
+    /// Describes, creates, updates or drops the bucket, and returns its resulting properties. After
+    /// a drop, these belong to the bucket's next generation.
     pub async fn manage(&self, action: BucketAction) -> Result<BucketDescription, Error> {
         let bucket = self.name.clone();
         let request = Request::Bucket(BucketRequest { bucket, action });
         let write = request.is_write();
         match self.client.call(request, None).await? {
             Response::Bucket(bucket) => {
-                self.client.shared.learn_groups(&bucket);
+                self.client.shared.cache_grouping(&bucket);
                 Ok(*bucket)
             }
-            other => Err(unexpected(&other, write)),
+            other => Err(unexpected_response(&other, write)),
         }
     }
 
-    /// Stores several siblings in place of the values that the [context](RestoreRequest::context)
-    /// covers. This is one change: either all siblings are stored or none. Imports use this.
+    /// Atomically replaces the values covered by the [context](RestoreRequest::context) with
+    /// several siblings. Used by imports.
     ///
-    /// The bucket's limit on siblings does not apply. An `lww` bucket takes one value.
+    /// The bucket's sibling limit does not apply. An `lww` bucket accepts only one value.
     pub fn restore(&self, key: impl Into<String>, values: Vec<NewValue>) -> RestoreRequest {
         let builder = self.write(key, Action::Put(values));
         RestoreRequest { builder }

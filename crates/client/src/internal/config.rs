@@ -6,8 +6,9 @@ use crate::config::ClientConfig;
 
 #[doc(hidden)]
 impl ClientConfig {
-    /// Replaces the endpoints if there are any, and the region if there is one. Other endpoints
-    /// also remove the configured region, because the client must ask these nodes.
+    /// Overrides the endpoints, unless `endpoints` is empty, and the region, if one is given.
+    /// Overriding the endpoints also clears the configured region, so that requests go to those
+    /// nodes.
     #[must_use]
     pub fn with(self, endpoints: Vec<String>, region: Option<String>) -> Self {
         if endpoints.is_empty() {
@@ -24,11 +25,11 @@ impl ClientConfig {
         }
     }
 
-    /// Reads and checks the certificates, for programs that open connections of their own.
+    /// Loads and validates the certificates, for programs that open their own connections.
     ///
     /// # Errors
     ///
-    /// Any [`CredentialsError`]. It names the file, and says how to fix it.
+    /// Any [`CredentialsError`], naming the file and a fix.
     pub fn credentials(&self) -> Result<Credentials, CredentialsError> {
         let [ca, certificate, key] = self.read_pem()?;
         Credentials::new(&ca, &certificate, &key)

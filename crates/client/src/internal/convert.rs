@@ -1,4 +1,4 @@
-//! Converts public types into those of the protocol, and back.
+//! Conversions between the public types and the protocol types.
 
 use quorate_crdt::Value as TypedValue;
 use quorate_protocol as protocol;
@@ -25,8 +25,8 @@ impl From<Explanation> for protocol::Explanation {
 
 #[doc(hidden)]
 impl From<protocol::ExpirySpec> for Ttl {
-    fn from(lifetime: protocol::ExpirySpec) -> Self {
-        Ttl(lifetime)
+    fn from(expiry: protocol::ExpirySpec) -> Self {
+        Ttl(expiry)
     }
 }
 
@@ -67,7 +67,7 @@ impl From<Entry> for Content {
 
 #[doc(hidden)]
 impl CrdtValue {
-    /// The counter, set or map.
+    /// Returns the counter, set or map as a typed CRDT value.
     #[must_use]
     pub fn typed(&self) -> &TypedValue {
         &self.value

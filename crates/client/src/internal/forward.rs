@@ -16,8 +16,8 @@ impl Client {
     /// Forwards another client's request, such as an HTTP request. As on a node, rejections and
     /// quorum failures are returned as responses, not errors.
     ///
-    /// The node receives the whole `header`, with the remaining time and the layout version of this
-    /// client.
+    /// The `header` is passed on unchanged, except that it carries the remaining timeout and this
+    /// client's layout version.
     pub async fn forward(&self, header: Header, request: Request) -> Response {
         if let Request::Notify(notify) = &request {
             return self.send_to_node(notify.node, header, request).await;
@@ -28,18 +28,17 @@ impl Client {
         } else {
             timeout
         };
-        let timer = self.begin(&request);
+        let timer = self.record_request_start(&request);
         let explained = self.execute(request, timeout, header).await;
         timer.finish(&explained.result);
-        let response = explained.result.unwrap_or_else(|error| {
-            match self
-                .own_revocation()
-                .filter(|_| !error.is_outcome_unknown())
-            {
-                Some(reason) => Response::Rejected(Rejection::PermissionDenied(reason)),
-                None => response_of(error),
-            }
-        });
+        let response = explained
+            .result
+            .unwrap_or_else(|error| match self.own_revocation() {
+                Some(reason) if !error.is_outcome_unknown() => {
+                    Response::Rejected(Rejection::PermissionDenied(reason))
+                }
+                _ => error_to_response(error),
+            });
         match explained.explanation {
             Some(explanation) => {
                 Response::Explained(ExplainResponse::new(&response, explanation.0))
@@ -48,20 +47,20 @@ impl Client {
         }
     }
 
-    /// Sends a request to this node and to no other, once and without a timeout.
+    /// Sends a request to one specific node, without retries or a timeout.
     async fn send_to_node(&self, node: NodeId, header: Header, request: Request) -> Response {
         let view = self.view();
         if !view.links.contains_key(&node) {
-            self.refresh(view.layout.version()).await;
+            self.refresh_layout(view.layout.version()).await;
         }
         let unknown = QuorumTimeout::no_response(false, request.is_write());
         if let Some(link) = self.view().links.get(&node)
             // A publisher tries the next node instead of waiting for another dial.
             && !(request.is_write() && link.status() == LinkStatus::Failing)
-            && let Ok(open) = link.connect(&self.shared.transport).await
-            && let Ok(mut sent) = open.send(header, request)
+            && let Ok(connection) = link.connect(&self.shared.transport).await
+            && let Ok(mut pending) = connection.send(header, request)
         {
-            return sent
+            return pending
                 .response()
                 .await
                 .unwrap_or(Response::QuorumTimeout(unknown));
@@ -70,8 +69,8 @@ impl Client {
     }
 }
 
-/// The response of a node that corresponds to an error.
-fn response_of(error: Error) -> Response {
+/// Converts a client error into the equivalent node response.
+fn error_to_response(error: Error) -> Response {
     let may_have_written = error.is_outcome_unknown();
     match error {
         Error::Rejected { rejection, .. } => Response::Rejected(rejection),

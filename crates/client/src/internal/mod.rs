@@ -1,7 +1,7 @@
 //! The internal API for Quorate's own programs: the command line, gateways, backups and tests.
 //!
-//! Any release may change or remove it. The types of the internal crates appear only here, and in
-//! fields and methods that the documentation hides.
+//! Any release may change or remove it. Types from the internal crates are exposed only here and in
+//! `#[doc(hidden)]` fields and methods.
 
 mod bucket;
 mod config;
@@ -28,7 +28,7 @@ pub mod local {
     pub use crate::local::{LocalCluster, LocalClusterFile, client_config, path, publish};
 }
 
-/// Why a node rejected the request, with all details.
+/// Returns the full protocol rejection, if `error` is [`Error::Rejected`].
 #[must_use]
 pub fn rejection(error: &Error) -> Option<&Rejection> {
     match error {
@@ -37,7 +37,7 @@ pub fn rejection(error: &Error) -> Option<&Rejection> {
     }
 }
 
-/// The error for an invalid argument.
+/// Creates an [`Error::InvalidRequest`], which other crates cannot construct directly.
 #[must_use]
 pub fn invalid_request(reason: String) -> Error {
     Error::InvalidRequest { reason }

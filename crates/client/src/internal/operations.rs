@@ -13,38 +13,38 @@ use tokio::time::Instant;
 
 use crate::client::{Client, ClusterView};
 use crate::config::{ClientConfig, ConfigError};
-use crate::connect::transport;
+use crate::connect::open_transport;
 use crate::dial::{NodeDescription, dial_endpoint, find_node};
 use crate::error::Error;
 use crate::link::{InProcessTransport, Transport};
 use crate::regions::RegionPolicy;
-use crate::requests::unexpected;
+use crate::requests::unexpected_response;
 
 /// How long [`Client::find_ready`] waits for further nodes. A healthy node responds much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The timeout of [`Client::apply_layout`] grows by this for each node of the layout, because the
-/// computation of a large layout takes seconds.
+/// The extra timeout per node for [`Client::apply_layout`], because computing a large layout takes
+/// seconds.
 const APPLY_TIME_PER_NODE: Duration = Duration::from_millis(200);
 
-/// The failovers and failbacks of a client.
+/// A client's region failover statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FailoverStats {
-    /// How often it has left a region that was down.
+    /// The number of failovers from a region that was down.
     pub failovers: u64,
-    /// How often it has returned to its local region.
+    /// The number of failbacks to the local region.
     pub failbacks: u64,
-    /// How many rejected requests it has sent to another region.
+    /// The number of rejected requests that were retried in another region.
     pub cross_region_retries: u64,
-    /// Whether it uses another region than its own now.
+    /// Whether requests currently go to a region other than the local one.
     pub is_failed_over: bool,
 }
 
-/// Each method sends one request at a time. If the future of a method that changes something is
-/// dropped before it is ready, the change may happen or not.
+/// Each method sends one request at a time. If a mutating call is cancelled, its outcome is
+/// unknown.
 #[doc(hidden)]
 impl Client {
-    /// A client of a cluster in this process. It sends nothing over the network.
+    /// Creates a client for an in-process cluster. It does not use the network.
     #[must_use]
     pub fn in_process(cluster: Arc<dyn InProcessTransport>) -> Client {
         let view = ClusterView::new(Arc::new(cluster.layout()), None);
@@ -62,8 +62,8 @@ impl Client {
         )
     }
 
-    /// The same client for the cluster's own commands, such as `quorate cluster join`. Only such a
-    /// client may touch buckets whose names begin with `quorate.`.
+    /// Returns a clone for admin commands such as `quorate cluster join`. Only such a client may
+    /// access the internal buckets, whose names begin with `quorate.`.
     #[must_use]
     pub fn for_commands(&self) -> Client {
         let mut client = self.clone();
@@ -71,13 +71,13 @@ impl Client {
         client
     }
 
-    /// The layout by which requests are routed.
+    /// Returns the layout currently used for routing.
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         self.view().layout.clone()
     }
 
-    /// The failovers of this client and its clones so far.
+    /// Returns the failover statistics of this client and its clones.
     #[must_use]
     pub fn failover_stats(&self) -> FailoverStats {
         FailoverStats {
@@ -88,28 +88,28 @@ impl Client {
         }
     }
 
-    /// When the CA that issued this client's current certificate expires. `None` for an in-process
-    /// client.
+    /// Returns the expiry time of the CA that issued this client's current certificate, or `None`
+    /// for an in-process client.
     #[must_use]
     pub fn ca_expiry(&self) -> Option<SystemTime> {
-        self.quic()?.credentials().ca_expiry()
+        self.quic_endpoint()?.credentials().ca_expiry()
     }
 
-    /// Asks a node for its name, the layout, and whether it is ready.
+    /// Fetches one node's name, layout and readiness.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn describe(&self) -> Result<NodeDescription, Error> {
         match self.call(Request::Describe, None).await? {
             Response::Described(description) => NodeDescription::parse(description),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
-    /// Looks for an endpoint that is ready to serve requests. It asks no other nodes, and an
-    /// endpoint need not be in the layout. If none is ready, `not_ready` in the result says what
-    /// the first one to respond lacks.
+    /// Returns the description of a configured endpoint that is ready to serve requests. Only the
+    /// endpoints are contacted, and they need not be in the layout. If none is ready, returns the
+    /// first one that responded, with the reason in `not_ready`.
     ///
     /// # Errors
     ///
@@ -122,7 +122,7 @@ impl Client {
         if endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }
-        let transport = transport(config)?;
+        let transport = open_transport(config)?;
         let (.., first) = find_node(&transport, endpoints, Instant::now() + timeout).await?;
         if first.not_ready.is_none() || endpoints.len() < 2 {
             return Ok(first);
@@ -132,85 +132,92 @@ impl Client {
             .unwrap_or(first))
     }
 
-    /// Looks for a ready node among those that may serve the requests of this client. If none is
-    /// ready, `not_ready` in the result says what the first one lacks.
+    /// Returns the description of a ready node in a region that this client may use. If none is
+    /// ready, returns the first one that responded, with the reason in `not_ready`.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn any_ready(&self) -> Result<NodeDescription, Error> {
         let first = self.describe().await?;
         if first.not_ready.is_none() {
             return Ok(first);
         }
-        let nodes = first.layout.nodes().iter();
-        let nodes = nodes.filter(|node| self.shared.regions().allows(&node.region));
-        let addresses: Vec<String> = nodes.map(|node| node.quic.clone()).collect();
+        let addresses: Vec<String> = first
+            .layout
+            .nodes()
+            .iter()
+            .filter(|node| self.shared.regions().allows_region(&node.region))
+            .map(|node| node.quic.clone())
+            .collect();
         let ready = Client::find_ready(&self.shared.transport, &addresses).await;
         Ok(ready.unwrap_or(first))
     }
 
-    /// The first node at these addresses that says that it is ready.
+    /// Dials all endpoints concurrently, and returns the first node that reports being ready.
     async fn find_ready(transport: &Transport, endpoints: &[String]) -> Option<NodeDescription> {
-        let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
-        let mut dials: JoinSet<_> = endpoints.iter().map(dial).collect();
+        let mut dials: JoinSet<_> = endpoints
+            .iter()
+            .map(|endpoint| dial_endpoint(transport.clone(), endpoint.clone()))
+            .collect();
         let find = async {
             while let Some(response) = dials.join_next().await {
-                if let Ok(Ok((.., described))) = response
-                    && described.not_ready.is_none()
+                if let Ok(Ok((.., description))) = response
+                    && description.not_ready.is_none()
                 {
-                    return Some(described);
+                    return Some(description);
                 }
             }
             None
         };
-        let found = tokio::time::timeout(READY_TIMEOUT, find).await;
-        found.ok().flatten()
+        tokio::time::timeout(READY_TIMEOUT, find)
+            .await
+            .ok()
+            .flatten()
     }
 
-    /// Asks a node for the status of all nodes. It responds within about a second, even if other
-    /// nodes are down, and names the nodes that did not respond.
+    /// Fetches the status of all nodes. The response arrives within about a second even if some
+    /// nodes are down, and lists those that did not respond.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         match self.call(Request::Status, None).await? {
             Response::Status(status) => Ok(status),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
-    /// Lets all replicas of a partition compare their data and merge the differences. Returns what
-    /// this achieved, even if it could not be completed or `timeout` ended first.
+    /// Runs anti-entropy repair among all replicas of a partition. Returns a summary, even if the
+    /// repair is incomplete or `timeout` expires first.
     ///
     /// # Errors
     ///
-    /// The errors of any request. Rejected if there is no such partition.
+    /// Any request error. The request is rejected if the partition does not exist.
     pub async fn repair(&self, partition: u16, timeout: Duration) -> Result<RepairSummary, Error> {
         let request = Request::Repair(RepairRequest { partition });
         match self.call(request, Some(timeout)).await? {
             Response::Repaired(repaired) => Ok(repaired),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
-    /// Asks a node for the layouts that it knows: the live ones, the progress of a change, and the
+    /// Fetches one node's layout status: the live layouts, the progress of any change, and the
     /// history.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn layouts(&self) -> Result<NodeLayoutStatus, Error> {
         match self.call(Request::Layouts, None).await? {
-            Response::Layouts(known) => Ok(*known),
-            other => Err(unexpected(&other, false)),
+            Response::Layouts(status) => Ok(*status),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
-    /// Proposes the next layout. Returns its version once two things have happened: a majority of
-    /// the nodes of the previous layout has chosen it, and the node that was asked uses it. Data
-    /// moves from then on.
+    /// Proposes the next layout. Returns its version once a majority of the previous layout's nodes
+    /// has chosen it and the coordinating node has adopted it. Data starts to move at that point.
     ///
     /// # Errors
     ///
@@ -224,17 +231,17 @@ impl Client {
             .await?
         {
             Response::Applied(version) => Ok(version),
-            other => Err(unexpected(&other, true)),
+            other => Err(unexpected_response(&other, true)),
         }
     }
 
-    /// Sets how fast nodes are bootstrapped while the layout changes, in bytes per second for each
-    /// node. The setting is for all nodes, from now on. With 0, bootstrapping stops until the next
-    /// setting. With `None`, each node uses the rate that it is configured for.
+    /// Sets the cluster-wide bootstrap rate limit for layout changes, in bytes per second per node.
+    /// It takes effect immediately. Zero pauses bootstrapping until the limit is changed again, and
+    /// `None` restores each node's configured rate.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn set_bootstrap_throttle(
         &self,
         bytes_per_second: Option<u64>,
@@ -244,7 +251,7 @@ impl Client {
             .await?
         {
             Response::Throttle(throttle) => Ok(throttle),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
@@ -252,12 +259,12 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The reason, as text for users.
+    /// A user-facing message that explains the failure.
     pub async fn probe(&self, node: &NodeSpec, within: Duration) -> Result<(), String> {
         let dial = dial_endpoint(self.shared.transport.clone(), node.quic.clone());
         match tokio::time::timeout(within, dial).await {
             Err(_) => Err(format!("no response from {} within {within:?}", node.quic)),
-            Ok(Err(why)) => Err(why.reason),
+            Ok(Err(error)) => Err(error.reason),
             Ok(Ok((id, ..))) if id != node.id => {
                 Err(format!("node id mismatch at {}: found {}", node.quic, id.0))
             }

@@ -1,4 +1,4 @@
-//! Reads and extends the revocation lists of nodes. None of this needs a quorum.
+//! Reads and extends the nodes' certificate revocation lists. No quorum is required.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::Error;
 use crate::link::{NodeConnection, Transport};
-use crate::requests::unexpected;
+use crate::requests::unexpected_response;
 
-/// How long one node may take, including the handshake.
+/// The timeout per node, including the handshake.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a node has confirmed a revocation.
@@ -21,52 +21,52 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct RevokeOutcome {
     /// The node's name.
     pub node: String,
-    /// Why it has not confirmed. `None` if it has.
+    /// Why the node did not confirm the revocation, or `None` if it did.
     pub failure: Option<String>,
 }
 
-/// Why a node has not returned revocations.
+/// Why a node did not return its revocation list.
 enum RevocationFetchError {
-    /// The node has rejected this client as revoked.
+    /// The node rejected this client's certificate as revoked.
     Revoked(String),
-    /// The connection has ended before the response.
+    /// The connection closed before the response arrived.
     Closed(String),
     Other(String),
 }
 
 #[doc(hidden)]
 impl Client {
-    /// The revocation list of one node.
+    /// Fetches the revocation list from one node.
     ///
     /// # Errors
     ///
-    /// The errors of any request.
+    /// Any request error.
     pub async fn revocations(&self) -> Result<Revocations, Error> {
         match self.call(Request::Revocations, None).await? {
             Response::Revocations(all) => Ok(*all),
-            other => Err(unexpected(&other, false)),
+            other => Err(unexpected_response(&other, false)),
         }
     }
 
-    /// The merged revocation lists of all reachable nodes.
+    /// Fetches and merges the revocation lists of all reachable nodes.
     ///
     /// # Errors
     ///
-    /// As [`Client::revocations`].
+    /// Those of [`Client::revocations`].
     pub async fn latest_revocations(&self) -> Result<Revocations, Error> {
-        let mut all = self.revocations().await?;
+        let mut merged = self.revocations().await?;
         let layout = self.layout();
         let responses = self.query_each(layout.nodes(), Request::Revocations).await;
         for list in responses.into_iter().filter_map(|(_, list)| list.ok()) {
-            all.merge(&list);
+            merged.merge(&list);
         }
-        Ok(all)
+        Ok(merged)
     }
 
-    /// Sends revocations to each of these nodes. The outcomes are sorted by name.
+    /// Sends revocations to each of these nodes. Returns the outcomes, sorted by node name.
     pub async fn revoke(&self, nodes: &[NodeSpec], revoked: &Revocations) -> Vec<RevokeOutcome> {
         let revokes_itself = self
-            .quic()
+            .quic_endpoint()
             .is_some_and(|endpoint| endpoint.credentials().name().is_revoked(revoked));
         let request = Request::Revoke(Box::new(revoked.clone()));
         let mut outcomes = Vec::new();
@@ -75,10 +75,10 @@ impl Client {
                 Ok(_) => None,
                 Err(RevocationFetchError::Revoked(_)) if revokes_itself => None,
                 Err(
-                    RevocationFetchError::Revoked(why)
-                    | RevocationFetchError::Closed(why)
-                    | RevocationFetchError::Other(why),
-                ) => Some(why),
+                    RevocationFetchError::Revoked(reason)
+                    | RevocationFetchError::Closed(reason)
+                    | RevocationFetchError::Other(reason),
+                ) => Some(reason),
             };
             outcomes.push(RevokeOutcome { node, failure });
         }
@@ -86,30 +86,32 @@ impl Client {
         outcomes
     }
 
-    /// The message for users, if this client's certificate is revoked.
+    /// Returns the user-facing revocation message if this client's certificate has been revoked.
     pub(crate) fn own_revocation(&self) -> Option<String> {
-        self.quic()?.own_revocation()
+        self.quic_endpoint()?.own_revocation()
     }
 
-    pub(super) fn quic(&self) -> Option<&Endpoint> {
+    pub(super) fn quic_endpoint(&self) -> Option<&Endpoint> {
         match &self.shared.transport {
             Transport::Quic(endpoint) => Some(endpoint),
             Transport::InProcess(_) => None,
         }
     }
 
-    /// Returns the name and the response of each node.
+    /// Sends a request to all `nodes` concurrently. Returns each node's name and response.
     async fn query_each(
         &self,
         nodes: &[NodeSpec],
         request: Request,
     ) -> Vec<(String, Result<Revocations, RevocationFetchError>)> {
-        let Some(endpoint) = self.quic() else {
+        let Some(endpoint) = self.quic_endpoint() else {
             return Vec::new();
         };
         let mut tasks = JoinSet::new();
         for node in nodes {
-            let (endpoint, node, request) = (endpoint.clone(), node.clone(), request.clone());
+            let endpoint = endpoint.clone();
+            let node = node.clone();
+            let request = request.clone();
             tasks.spawn(async move {
                 let mut response = query(&endpoint, &node, &request).await;
                 // A client that revokes itself loses its connection.
@@ -141,9 +143,10 @@ async fn query(
             other => RevocationFetchError::Other(other.to_string()),
         })?;
         let connection = NodeConnection::new(connection, endpoint);
-        let sent = connection.send(Header::default(), request.clone());
-        let mut sent = sent.map_err(|why| RevocationFetchError::Closed(why.reason))?;
-        match sent
+        let mut pending = connection
+            .send(Header::default(), request.clone())
+            .map_err(|error| RevocationFetchError::Closed(error.reason))?;
+        match pending
             .response()
             .await
             .map_err(RevocationFetchError::Closed)?
@@ -153,10 +156,11 @@ async fn query(
                 Err(RevocationFetchError::Other(rejection.to_string()))
             }
             other => Err(RevocationFetchError::Other(
-                unexpected(&other, false).to_string(),
+                unexpected_response(&other, false).to_string(),
             )),
         }
     });
-    let late = |_| RevocationFetchError::Other(format!("no response within {RESPONSE_TIMEOUT:?}"));
-    timeout(RESPONSE_TIMEOUT, exchange).await.map_err(late)?
+    timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| {
+        RevocationFetchError::Other(format!("no response within {RESPONSE_TIMEOUT:?}"))
+    })?
 }

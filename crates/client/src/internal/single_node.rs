@@ -6,7 +6,7 @@ use quorate_protocol::{Header, NodeLayoutStatus, PendingHints, Request, Response
 use quorate_ring::NodeId;
 
 use crate::config::ClientConfig;
-use crate::connect::transport;
+use crate::connect::open_transport;
 use crate::dial::dial_endpoint;
 use crate::error::Error;
 use crate::link::{NodeConnection, Transport};
@@ -29,11 +29,11 @@ impl SingleNodeClient {
     ///
     /// # Errors
     ///
-    /// As [`Client::connect`](crate::Client::connect).
+    /// Those of [`Client::connect`](crate::Client::connect).
     pub async fn connect(config: &ClientConfig, address: &str) -> Result<SingleNodeClient, Error> {
-        let transport = transport(config)?;
+        let transport = open_transport(config)?;
         let dialled = dial_endpoint(transport.clone(), address.to_owned()).await;
-        let (id, connection, _) = dialled.map_err(|why| Error::unreachable(vec![why]))?;
+        let (id, connection, _) = dialled.map_err(|error| Error::unreachable(vec![error]))?;
         Ok(SingleNodeClient {
             id,
             connection,
@@ -41,31 +41,34 @@ impl SingleNodeClient {
         })
     }
 
-    /// The id in the node's certificate.
+    /// Returns the node id from the node's certificate.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// The layouts that the node knows. `None` if the request fails.
+    /// Fetches the node's layout status. Returns `None` if the request fails.
     pub async fn layouts(&self) -> Option<NodeLayoutStatus> {
         match self.call(Request::Layouts).await? {
-            Response::Layouts(known) => Some(*known),
+            Response::Layouts(status) => Some(*status),
             _ => None,
         }
     }
 
-    /// The hints that the node stores for other nodes. `None` if the request fails.
+    /// Fetches the node's pending hints for other nodes. Returns `None` if the request fails.
     pub async fn hints(&self) -> Option<Vec<PendingHints>> {
         let Response::Status(status) = self.call(Request::Status).await? else {
             return None;
         };
-        let own = status.nodes.into_iter().find(|node| node.id == self.id.0);
-        own.map(|node| node.hints)
+        status
+            .nodes
+            .into_iter()
+            .find(|node| node.id == self.id.0)
+            .map(|node| node.hints)
     }
 
     async fn call(&self, request: Request) -> Option<Response> {
-        let mut sent = self.connection.send(Header::default(), request).ok()?;
-        sent.response().await.ok()
+        let mut pending = self.connection.send(Header::default(), request).ok()?;
+        pending.response().await.ok()
     }
 }

@@ -1,14 +1,14 @@
 //! The failure detector for one region. A region is down in three cases:
 //!
 //! 1. None of its nodes accepts a connection.
-//! 2. None of its nodes has responded for a second, although the client has probed them. An overdue
-//!    answer only makes the region *suspect*, which starts the probes.
-//! 3. It has rejected requests of one class for a second because of a [`RejectionCause`], it has
-//!    served no request that needs the same resource, and another region serves them.
+//! 2. None of its nodes has responded to probes for a second. An overdue response only makes the
+//!    region *suspect*, which starts the probes.
+//! 3. For a second, it has rejected one class of requests because of a [`RejectionCause`] and
+//!    served no request that needs the same resource, while another region serves that class.
 //!
-//! In the first two cases, the region is back when a node says that it is ready. A node without
-//! room says that too. So the third case works like a circuit breaker: the region is back when it
-//! serves a half-open request.
+//! In the first two cases, the region recovers when a node reports that it is ready. A node with a
+//! full disk also reports that, so the third case works like a circuit breaker: the region recovers
+//! when it serves a half-open (trial) request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,19 +25,21 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// that a client stall is not mistaken for a region failure.
 const PROBE_ROUNDS: u32 = 10;
 
-/// For how long a region must reject, and the time between two half-open requests.
+/// How long rejections must last to count as sustained, and the interval between half-open
+/// requests.
 const REJECTING_TIME: Duration = Duration::from_secs(1);
 
 /// Rejections that are further apart do not belong to the same streak.
 const STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 
-/// The number of classes whose rejections are tracked at a time.
+/// The maximum number of request classes whose rejections are tracked at once.
 const STREAKS_MAX: usize = 32;
 
-/// If the client has had no half-open request for this long, a ready node ends the outage.
+/// If no half-open request has been rejected for this long, a ready node ends the outage.
 const REJECTION_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Rejections of one class of requests, without a success in between that disproves the shortage.
+/// Consecutive rejections of one request class, uninterrupted by a success that needed the same
+/// resource.
 #[derive(Debug)]
 struct RejectionStreak {
     class: RequestClass,
@@ -48,7 +50,8 @@ struct RejectionStreak {
 
 impl RejectionStreak {
     fn is_ended_by(&self, served: &Request) -> bool {
-        RequestClass::of(served).is_some_and(|class| class.disproves(self.cause, &self.class))
+        RequestClass::for_request(served)
+            .is_some_and(|class| class.proves_recovery(self.cause, &self.class))
     }
 }
 
@@ -67,7 +70,7 @@ enum RegionFailure {
 pub(super) enum RejectionPattern {
     /// The region serves other requests that need the same resource.
     Intermittent,
-    /// It has rejected the class for less than a second.
+    /// The region has rejected this request class for less than a second.
     BelowThreshold,
     Sustained,
 }
@@ -75,7 +78,7 @@ pub(super) enum RejectionPattern {
 #[derive(Debug, Default)]
 pub(super) struct RegionHealth {
     outage: Option<RegionFailure>,
-    /// Whether the region is down, and has not responded since.
+    /// Whether the region is down and has not responded since the outage began.
     is_unreachable: bool,
     /// The missed probe rounds, if the region is suspect.
     rounds: Option<u32>,
@@ -85,12 +88,12 @@ pub(super) struct RegionHealth {
 }
 
 impl RegionHealth {
-    /// Why the region is down. `None` if it is up.
-    pub(super) fn outage(&self) -> Option<&'static str> {
+    /// Returns why the region is down, or `None` if it is up.
+    pub(super) fn outage_reason(&self) -> Option<&'static str> {
         Some(match self.outage.as_ref()? {
             RegionFailure::NoConnection => "all nodes unreachable",
             RegionFailure::NoResponse => "no response from any node for 1s",
-            RegionFailure::Rejections { streak, .. } => streak.cause.text(),
+            RegionFailure::Rejections { streak, .. } => streak.cause.description(),
         })
     }
 
@@ -102,44 +105,51 @@ impl RegionHealth {
         self.rounds.is_some()
     }
 
-    pub(super) fn suspect(&mut self) {
+    pub(super) fn mark_suspect(&mut self) {
         if !self.is_unreachable {
             self.rounds.get_or_insert(0);
         }
     }
 
-    /// Counts a round of probes. Returns whether to send them.
-    pub(super) fn next_round(&mut self) -> bool {
+    /// Counts a probe round, and marks the region unreachable after too many missed ones. Returns
+    /// whether the round's probes should be sent.
+    pub(super) fn begin_probe_round(&mut self) -> bool {
         match &mut self.rounds {
-            Some(PROBE_ROUNDS) => self.become_unreachable(RegionFailure::NoResponse),
+            Some(PROBE_ROUNDS) => self.mark_unreachable(RegionFailure::NoResponse),
             Some(rounds) => *rounds += 1,
             None => {}
         }
         self.is_suspect()
     }
 
-    pub(super) fn dial_failed(&mut self, node: NodeId, all: &[NodeId]) {
+    pub(super) fn record_dial_failure(&mut self, node: NodeId, region_nodes: &[NodeId]) {
         self.failed_dials.insert(node);
-        if all.iter().all(|node| self.failed_dials.contains(node)) {
-            self.become_unreachable(RegionFailure::NoConnection);
+        if region_nodes
+            .iter()
+            .all(|node| self.failed_dials.contains(node))
+        {
+            self.mark_unreachable(RegionFailure::NoConnection);
         }
     }
 
-    fn become_unreachable(&mut self, outage: RegionFailure) {
-        (self.outage, self.is_unreachable, self.rounds) = (Some(outage), true, None);
+    fn mark_unreachable(&mut self, outage: RegionFailure) {
+        self.outage = Some(outage);
+        self.is_unreachable = true;
+        self.rounds = None;
     }
 
-    pub(super) fn responded(&mut self) {
-        (self.is_unreachable, self.rounds) = (false, None);
+    pub(super) fn record_response(&mut self) {
+        self.is_unreachable = false;
+        self.rounds = None;
         self.failed_dials.clear();
     }
 
-    pub(super) fn ready(&mut self, now: Instant) {
+    pub(super) fn record_ready(&mut self, now: Instant) {
         self.end_outage_unless(|streak| now < streak.last_at + REJECTION_AGE_MAX);
     }
 
-    pub(super) fn served(&mut self, request: &Request) {
-        self.responded();
+    pub(super) fn record_success(&mut self, request: &Request) {
+        self.record_response();
         self.streaks.retain(|streak| !streak.is_ended_by(request));
         self.end_outage_unless(|streak| !streak.is_ended_by(request));
     }
@@ -152,7 +162,7 @@ impl RegionHealth {
     }
 
     /// Records a rejection. `first_at` is when this request was first rejected.
-    pub(super) fn rejected(
+    pub(super) fn record_rejection(
         &mut self,
         request: &Request,
         cause: RejectionCause,
@@ -164,12 +174,13 @@ impl RegionHealth {
             return RejectionPattern::Sustained;
         }
         self.streaks
-            .retain(|one| now < one.last_at + STREAK_GAP_MAX);
-        let Some(class) = RequestClass::of(request) else {
+            .retain(|streak| now < streak.last_at + STREAK_GAP_MAX);
+        let Some(class) = RequestClass::for_request(request) else {
             return RejectionPattern::Intermittent;
         };
-        if let Some(streak) = self.streaks.iter_mut().find(|one| one.class == class) {
-            (streak.cause, streak.last_at) = (cause, now);
+        if let Some(streak) = self.streaks.iter_mut().find(|streak| streak.class == class) {
+            streak.cause = cause;
+            streak.last_at = now;
             if now >= streak.first_at + REJECTING_TIME {
                 return RejectionPattern::Sustained;
             }
@@ -190,20 +201,25 @@ impl RegionHealth {
         RejectionPattern::Intermittent
     }
 
-    /// Records that another region has served a request that this one rejects steadily.
-    pub(super) fn served_elsewhere(&mut self, request: &Request, now: Instant) {
-        let class = RequestClass::of(request);
-        let has_class = |streak: &RejectionStreak| Some(&streak.class) == class.as_ref();
-        let at = self.streaks.iter().position(has_class);
-        if let (Some(at), None) = (at, &self.outage) {
+    /// Starts an outage, because another region has served a request that this one keeps rejecting.
+    pub(super) fn record_served_elsewhere(&mut self, request: &Request, now: Instant) {
+        let class = RequestClass::for_request(request);
+        let index = self
+            .streaks
+            .iter()
+            .position(|streak| Some(&streak.class) == class.as_ref());
+        if let Some(index) = index
+            && self.outage.is_none()
+        {
             self.outage = Some(RegionFailure::Rejections {
-                streak: self.streaks.swap_remove(at),
+                streak: self.streaks.swap_remove(index),
                 half_open_at: now + REJECTING_TIME,
             });
         }
     }
 
-    /// Whether this request shall find out if the region still rejects.
+    /// Returns whether to use this request as the circuit breaker's half-open trial. If so,
+    /// schedules the next trial.
     pub(super) fn take_half_open(&mut self, request: &Request, now: Instant) -> bool {
         let Some(RegionFailure::Rejections {
             streak,

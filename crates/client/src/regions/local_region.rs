@@ -1,4 +1,4 @@
-//! The local region of a client whose configuration names none.
+//! Selects a client's local region, including the default when none is configured.
 
 use quorate_ring::{Layout, NodeId};
 
@@ -15,19 +15,20 @@ pub(crate) enum DefaultLocalRegion {
 }
 
 impl DefaultLocalRegion {
-    /// The local region, or `None` for the nearest one. `reached` is the node that has responded.
+    /// Returns the local region, or `None` to use the nearest. `reached` is the node that
+    /// responded.
     ///
     /// # Errors
-    /// If the configured region does not exist, because a misspelt name would go unnoticed. If
-    /// failover is off and the endpoints leave a choice, because two clients could choose
-    /// different regions.
+    /// Fails if the configured region does not exist, so that typos are noticed. Also fails if
+    /// failover is disabled and the endpoints may span regions, because two clients could then
+    /// choose different ones.
     pub(crate) fn resolve(
         self,
         config: &ClientConfig,
         layout: &Layout,
         reached: NodeId,
     ) -> Result<Option<String>, ConfigError> {
-        let regions = Vec::from_iter(layout.regions().map(str::to_owned));
+        let regions: Vec<_> = layout.regions().map(str::to_owned).collect();
         if let Some(region) = config.region.clone() {
             if regions.contains(&region) {
                 return Ok(Some(region));
@@ -35,20 +36,27 @@ impl DefaultLocalRegion {
             return Err(ConfigError::UnknownRegion { region, regions });
         }
         let region_of = |endpoint: &String| {
-            let node = layout.nodes().iter().find(|node| node.quic == *endpoint);
-            node.map(|node| &node.region)
+            layout
+                .nodes()
+                .iter()
+                .find(|node| node.quic == *endpoint)
+                .map(|node| &node.region)
         };
         let first = config.endpoints.first().and_then(region_of);
         if !config.region_failover {
-            let is_in_first = |endpoint| first.is_some() && region_of(endpoint) == first;
+            let is_single_region = first.is_some()
+                && config
+                    .endpoints
+                    .iter()
+                    .all(|endpoint| region_of(endpoint) == first);
             let has_choice = regions.len() > 1 && config.endpoints.len() > 1;
-            if has_choice && !config.endpoints.iter().all(is_in_first) {
+            if has_choice && !is_single_region {
                 return Err(ConfigError::NoRegion { regions });
             }
         } else if self == DefaultLocalRegion::Nearest {
             return Ok(None);
         }
-        // The layout may have another address for the endpoint.
+        // `first` is `None` if the layout lists that node under a different address.
         let reached = layout.node(reached).map(|node| &node.region);
         Ok(first.or(reached).cloned())
     }

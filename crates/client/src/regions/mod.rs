@@ -1,15 +1,13 @@
-//! Region failover: chooses the region (data centre) that a request goes to. No I/O and no clock:
-//! the driver reports what it has seen, and sends the probes.
+//! Region failover: chooses the region (data centre) for each request. This module performs no I/O
+//! and reads no clock; the driver reports its observations and sends the probes.
 //!
-//! Another region may lack the latest writes, and has its own owners of Redis keys. So a client
-//! sends all requests to its *local* region until that is down. Then it moves to the nearest region
-//! that is up, and stays there until its local region is back. `health` decides whether a region is
-//! down.
+//! Another region may lack the latest writes, and has its own write owners for Redis keys. A client
+//! therefore sends all requests to its *local* region until that is down. It then fails over to the
+//! nearest healthy region until the local one recovers. `health` decides whether a region is down.
 //!
-//! The local region is the configured one, or else the nearest one. Until the first request, every
-//! measurement counts, because a pause may have delayed a handshake. After it, only the first
-//! measurement of a region can make it the nearest, because later ones would let load move a
-//! client.
+//! The local region is the configured one, or else the nearest. Before the first request, every RTT
+//! sample can change this choice, because a process stall may have delayed a handshake. Afterwards,
+//! only a region's first sample can, so that load-induced latency does not switch regions.
 
 mod health;
 mod local_region;
@@ -32,14 +30,14 @@ use self::rejection_cause::RejectionCause;
 /// down.
 const RTT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When a client sends its first RTT probes. Commands that make one request end before that, so
-/// they do not connect to nodes that they do not need.
+/// The delay before the first RTT probes. Single-request CLI commands finish sooner, and so open no
+/// unnecessary connections.
 const FIRST_RTT_PROBE: Duration = Duration::from_millis(100);
 
 /// How many nodes of a suspect region get a probe in one round. Ten rounds reach 40 nodes.
 const PROBES_PER_ROUND: usize = 4;
 
-/// A region is nearer than another only if its round trip is shorter by a fifth and by this much.
+/// A region counts as nearer only if its round trip is shorter by both 20% and this margin.
 const NEARER_BY: Duration = Duration::from_millis(2);
 
 /// The minimum time between two log lines about cross-region retries.
@@ -48,16 +46,16 @@ const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The name of a region.
 pub(crate) type RegionName = Arc<str>;
 
-/// The region settings.
+/// A client's region and failover settings.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionPolicy {
     /// The client's local region. `None` for the nearest.
     pub(crate) region: Option<String>,
-    /// Whether the client may leave its local region.
+    /// Whether the client may fail over from its local region.
     pub(crate) allows_failover: bool,
 }
 
-/// Requests go to another region than before. The driver logs this.
+/// A change in the region that receives requests. The driver logs it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Event {
     pub(crate) from: RegionName,
@@ -65,14 +63,14 @@ pub(crate) struct Event {
     pub(crate) kind: EventKind,
 }
 
-/// A routing event. Its text, if any, describes the failure of region `from`.
+/// The kind of routing change. The string, if any, describes the failure of region `from`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EventKind {
     Failover(&'static str),
     Failback,
     /// `to` is the local region from now on.
     NewLocalRegion,
-    /// Single requests go to `to`. This is reported at most once in [`RETRY_LOG_INTERVAL`].
+    /// Individual requests are retried in `to`. Reported at most once per [`RETRY_LOG_INTERVAL`].
     CrossRegionRetry(&'static str),
 }
 
@@ -83,7 +81,7 @@ pub(crate) enum RetryDecision {
     Fail,
     /// Send the request again after a pause.
     Retry,
-    /// Send the request to this region. If that serves it, call [`Regions::served_instead`].
+    /// Send the request to this region. On success, call [`Regions::record_served_elsewhere`].
     TryRegion(RegionName),
 }
 
@@ -99,15 +97,15 @@ pub(crate) struct RttProbe {
 #[derive(Debug)]
 struct Region {
     name: RegionName,
-    /// Sorted.
+    /// The region's nodes, sorted by id.
     nodes: Vec<NodeId>,
     /// The node that responded last. The client probably has a connection to it.
     contact: Option<NodeId>,
-    /// The shortest measurement, because load can only make one longer.
+    /// The lowest RTT sample, because load can only inflate a sample.
     round_trip: Option<Duration>,
     /// Whether the next measurement may make this the client's local region.
     may_be_nearest: bool,
-    /// Counts probes, so that each goes to another node.
+    /// A round-robin index into `nodes`, so that successive probes go to different nodes.
     probes: usize,
     health: RegionHealth,
 }
@@ -118,7 +116,7 @@ impl Region {
         self.nodes[self.probes]
     }
 
-    fn next_round(&mut self) -> Vec<NodeId> {
+    fn next_probe_batch(&mut self) -> Vec<NodeId> {
         let count = self.nodes.len().min(PROBES_PER_ROUND);
         (0..count).map(|_| self.next_probe()).collect()
     }
@@ -134,9 +132,9 @@ pub(crate) struct Regions {
     /// Whether the client chooses its local region, because none is configured.
     chooses_local_region: bool,
     allows_failover: bool,
-    /// Whether a request was routed. Before that, a change of the region is no event.
+    /// Whether any request has been routed. Region changes before that emit no event.
     is_used: bool,
-    /// Whether the driver calls [`Regions::tick`].
+    /// Whether the driver is calling [`Regions::tick`] periodically.
     is_ticking: bool,
     next_rtt_probe: Instant,
     random: usize,
@@ -145,8 +143,8 @@ pub(crate) struct Regions {
 }
 
 impl Regions {
-    /// `first` is a node that the client has reached. `random` lets different clients probe
-    /// different nodes.
+    /// Creates the region state. `first` is the first node that responded. `random` offsets the
+    /// probe order, so that different clients probe different nodes.
     pub(crate) fn new(
         policy: RegionPolicy,
         layout: &Layout,
@@ -154,7 +152,7 @@ impl Regions {
         random: u16,
         now: Instant,
     ) -> Self {
-        // A node that has not joined yet is in no layout.
+        // `first` is missing from the layout if it has not joined the cluster yet.
         let reached = layout.node(first).unwrap_or(&layout.nodes()[0]);
         let local = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
         let mut regions = Regions {
@@ -174,13 +172,13 @@ impl Regions {
         for region in &mut regions.all {
             region.may_be_nearest = policy.region.is_none() && region.name != regions.local;
         }
-        regions.responded(first);
+        regions.record_response(first);
         regions
     }
 
-    /// Takes the regions from a new layout. A region with a new node counts as up.
+    /// Rebuilds the regions from a new layout. A region that gained a node is assumed to be up.
     pub(crate) fn use_layout(&mut self, layout: &Layout) {
-        let mut before = std::mem::take(&mut self.all);
+        let mut previous = std::mem::take(&mut self.all);
         for name in layout.regions() {
             let nodes = layout.nodes().iter().filter(|node| node.region == name);
             let mut region = Region {
@@ -192,12 +190,15 @@ impl Regions {
                 probes: self.random,
                 health: RegionHealth::default(),
             };
-            if let Some(old) = before.iter_mut().find(|old| old.name == region.name) {
+            if let Some(old) = previous.iter_mut().find(|old| old.name == region.name) {
                 region.contact = old.contact.filter(|node| region.nodes.contains(node));
                 region.round_trip = old.round_trip;
                 region.may_be_nearest = old.may_be_nearest;
-                let is_old = |node| old.nodes.binary_search(node).is_ok();
-                if region.nodes.iter().all(is_old) {
+                if region
+                    .nodes
+                    .iter()
+                    .all(|node| old.nodes.binary_search(node).is_ok())
+                {
                     region.health = std::mem::take(&mut old.health);
                 }
             }
@@ -206,50 +207,51 @@ impl Regions {
             }
         }
         if self.chooses_local_region
-            && self.named(&self.local).is_none()
-            && let Some(best) = self.best(None)
+            && self.region_by_name(&self.local).is_none()
+            && let Some(best) = self.best_region(None)
         {
             self.set_local_region(best.name.clone());
         }
-        self.choose();
+        self.select_current_region();
     }
 
     fn set_local_region(&mut self, to: RegionName) {
         let from = std::mem::replace(&mut self.local, to.clone());
         self.current = to.clone();
-        self.report(from, to, EventKind::NewLocalRegion);
-        self.choose();
+        self.emit_event(from, to, EventKind::NewLocalRegion);
+        self.select_current_region();
     }
 
-    fn report(&mut self, from: RegionName, to: RegionName, kind: EventKind) {
+    fn emit_event(&mut self, from: RegionName, to: RegionName, kind: EventKind) {
         if self.is_used {
             self.events.push(Event { from, to, kind });
         }
     }
 
-    fn named(&self, name: &str) -> Option<&Region> {
+    fn region_by_name(&self, name: &str) -> Option<&Region> {
         self.all.iter().find(|region| *region.name == *name)
     }
 
-    fn named_mut(&mut self, name: &str) -> Option<&mut Region> {
+    fn region_by_name_mut(&mut self, name: &str) -> Option<&mut Region> {
         self.all.iter_mut().find(|region| *region.name == *name)
     }
 
-    fn of_node(&mut self, node: NodeId) -> Option<&mut Region> {
-        let holds = |region: &&mut Region| region.nodes.binary_search(&node).is_ok();
-        self.all.iter_mut().find(holds)
+    fn region_of_node_mut(&mut self, node: NodeId) -> Option<&mut Region> {
+        self.all
+            .iter_mut()
+            .find(|region| region.nodes.binary_search(&node).is_ok())
     }
 
-    /// Whether there is a region to fail over to. If not, the health of regions is not tracked.
+    /// Returns whether there is a region to fail over to. If not, region health is not tracked.
     pub(crate) fn may_fail_over(&self) -> bool {
         self.allows_failover && self.all.len() > 1
     }
 
-    /// The best region apart from `except`. If all are down, prefers one that responds.
-    fn best(&self, except: Option<&str>) -> Option<&Region> {
+    /// Returns the best region other than `except`. If all are down, prefers one that is reachable.
+    fn best_region(&self, except: Option<&str>) -> Option<&Region> {
         let others = self.all.iter().filter(|r| Some(&*r.name) != except);
         others.min_by_key(|region| {
-            let is_down = region.health.outage().is_some();
+            let is_down = region.health.outage_reason().is_some();
             (
                 region.health.is_unreachable(),
                 is_down,
@@ -260,9 +262,9 @@ impl Regions {
         })
     }
 
-    /// Makes the best region the current one.
-    fn choose(&mut self) {
-        let to = match self.best(None) {
+    /// Routes requests to the best region, and emits an event if that is a failover or failback.
+    fn select_current_region(&mut self) {
+        let to = match self.best_region(None) {
             Some(best) if self.allows_failover => &best.name,
             _ => &self.local,
         };
@@ -271,37 +273,39 @@ impl Regions {
         }
         let to = to.clone();
         let from = std::mem::replace(&mut self.current, to.clone());
-        let outage = self.named(&from).and_then(|from| from.health.outage());
+        let outage = self
+            .region_by_name(&from)
+            .and_then(|from| from.health.outage_reason());
         let kind = if to == self.local {
             EventKind::Failback
         } else {
             EventKind::Failover(outage.unwrap_or("region removed from cluster"))
         };
-        self.report(from, to, kind);
+        self.emit_event(from, to, kind);
     }
 
-    /// The events since the last call.
+    /// Drains the events emitted since the last call.
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// The local region, if the client has chosen it among several.
+    /// Returns the local region if it was chosen automatically among several.
     pub(crate) fn chosen_local_region(&self) -> Option<RegionName> {
         (self.chooses_local_region && self.all.len() > 1).then(|| self.local.clone())
     }
 
-    /// Whether requests go to another region than the client's own.
+    /// Returns whether requests currently go to a region other than the local one.
     pub(crate) fn is_failed_over(&self) -> bool {
         self.current != self.local
     }
 
-    /// Whether requests may ever go to this region.
-    pub(crate) fn allows(&self, region: &str) -> bool {
+    /// Returns whether the failover policy permits requests to this region.
+    pub(crate) fn allows_region(&self, region: &str) -> bool {
         self.allows_failover || *self.local == *region
     }
 
-    /// The region for a request. If the local region is down because it rejects such requests, it
-    /// gets one of them each second.
+    /// Returns the region for a request. While the local region is down because of rejections, it
+    /// still receives one half-open request per second.
     pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
         self.is_used = true;
         let local = self.all.iter_mut().find(|region| region.name == self.local);
@@ -312,69 +316,74 @@ impl Regions {
     }
 
     /// The region's most recent responder, or else any of its nodes.
-    pub(crate) fn contact(&self, region: &str) -> Option<NodeId> {
-        let region = self.named(region)?;
+    pub(crate) fn contact_node(&self, region: &str) -> Option<NodeId> {
+        let region = self.region_by_name(region)?;
         Some(region.contact.unwrap_or(region.nodes[0]))
     }
 
-    /// Whether the client still finds out if this region responds.
+    /// Returns whether the client is still probing to determine if this region is reachable.
     pub(crate) fn is_suspect(&self, region: &str) -> bool {
-        self.named(region).is_some_and(|r| r.health.is_suspect())
+        self.region_by_name(region)
+            .is_some_and(|r| r.health.is_suspect())
     }
 
-    /// Whether a request should stop waiting for this region, and go to the current one.
-    pub(crate) fn has_left(&self, region: &str) -> bool {
-        let is_unreachable = self.named(region).is_none_or(|r| r.health.is_unreachable());
+    /// Returns whether `region` is unreachable and the client has switched to another one. Requests
+    /// should then stop waiting for it.
+    pub(crate) fn has_failed_over_from(&self, region: &str) -> bool {
+        let is_unreachable = self
+            .region_by_name(region)
+            .is_none_or(|r| r.health.is_unreachable());
         is_unreachable && *self.current != *region
     }
 
-    /// Records any response of a node, also a rejection.
-    pub(crate) fn responded(&mut self, node: NodeId) {
-        if let Some(region) = self.of_node(node) {
+    /// Records any response from a node, including a rejection.
+    pub(crate) fn record_response(&mut self, node: NodeId) {
+        if let Some(region) = self.region_of_node_mut(node) {
             region.contact = Some(node);
-            region.health.responded();
-            self.choose();
+            region.health.record_response();
+            self.select_current_region();
         }
     }
 
-    /// Records that a node has responded to a probe, and has said that it is ready.
-    pub(crate) fn ready(&mut self, node: NodeId, now: Instant) {
-        if let Some(region) = self.of_node(node) {
-            region.health.ready(now);
+    /// Records that a node responded to a probe and reported that it is ready.
+    pub(crate) fn record_ready(&mut self, node: NodeId, now: Instant) {
+        if let Some(region) = self.region_of_node_mut(node) {
+            region.health.record_ready(now);
         }
-        self.responded(node);
+        self.record_response(node);
     }
 
-    /// Records that a region has carried out a request.
-    pub(crate) fn served(&mut self, region: &str, request: &Request) {
-        if let Some(region) = self.named_mut(region) {
-            region.health.served(request);
-            self.choose();
+    /// Records that a region served a request.
+    pub(crate) fn record_success(&mut self, region: &str, request: &Request) {
+        if let Some(region) = self.region_by_name_mut(region) {
+            region.health.record_success(request);
+            self.select_current_region();
         }
     }
 
-    /// Records that a request has waited for a node for too long, or could not reach it.
-    pub(crate) fn silent(&mut self, node: NodeId) {
+    /// Marks a node's region as suspect, because the node is unreachable or its response is
+    /// overdue.
+    pub(crate) fn record_no_response(&mut self, node: NodeId) {
         if self.may_fail_over()
-            && let Some(region) = self.of_node(node)
+            && let Some(region) = self.region_of_node_mut(node)
         {
-            region.health.suspect();
+            region.health.mark_suspect();
         }
     }
 
     /// Records that a dial has failed.
-    pub(crate) fn dial_failed(&mut self, node: NodeId) {
+    pub(crate) fn record_dial_failure(&mut self, node: NodeId) {
         if self.may_fail_over()
-            && let Some(region) = self.of_node(node)
+            && let Some(region) = self.region_of_node_mut(node)
         {
-            region.health.dial_failed(node, &region.nodes);
-            self.choose();
+            region.health.record_dial_failure(node, &region.nodes);
+            self.select_current_region();
         }
     }
 
     /// Records that all reachable nodes of a region have rejected a request. `first_at` is when the
     /// request was first rejected.
-    pub(crate) fn rejected(
+    pub(crate) fn record_rejection(
         &mut self,
         region: &str,
         request: &Request,
@@ -382,20 +391,29 @@ impl Regions {
         first_at: Instant,
         now: Instant,
     ) -> RetryDecision {
-        let cause = RejectionCause::of(rejections, region).filter(|_| self.may_fail_over());
-        let (Some(cause), Some(rejecter)) = (cause, self.named_mut(region)) else {
+        let Some(cause) = RejectionCause::from_rejections(rejections, region) else {
             return RetryDecision::Fail;
         };
-        let rejecting = rejecter.health.rejected(request, cause, first_at, now);
-        let other = self.best(Some(region));
-        match (rejecting, other.filter(|r| r.health.outage().is_none())) {
+        if !self.may_fail_over() {
+            return RetryDecision::Fail;
+        }
+        let Some(rejecter) = self.region_by_name_mut(region) else {
+            return RetryDecision::Fail;
+        };
+        let pattern = rejecter
+            .health
+            .record_rejection(request, cause, first_at, now);
+        let alternative = self
+            .best_region(Some(region))
+            .filter(|other| other.health.outage_reason().is_none());
+        match (pattern, alternative) {
             (RejectionPattern::BelowThreshold, Some(_)) => RetryDecision::Retry,
             (RejectionPattern::Sustained, Some(other)) => {
                 let to = other.name.clone();
                 if to != self.current && now >= self.next_retry_log {
                     self.next_retry_log = now + RETRY_LOG_INTERVAL;
-                    let kind = EventKind::CrossRegionRetry(cause.text());
-                    self.report(region.into(), to.clone(), kind);
+                    let kind = EventKind::CrossRegionRetry(cause.description());
+                    self.emit_event(region.into(), to.clone(), kind);
                 }
                 RetryDecision::TryRegion(to)
             }
@@ -403,40 +421,44 @@ impl Regions {
         }
     }
 
-    /// Records that another region has served a request that `rejecter` rejects. Only this proves
-    /// that the cause is in that region, and not in the request or in the whole cluster.
-    pub(crate) fn served_instead(&mut self, rejecter: &str, request: &Request, now: Instant) {
-        if let Some(region) = self.named_mut(rejecter) {
-            region.health.served_elsewhere(request, now);
-            self.choose();
+    /// Records that another region served a request that `rejecter` keeps rejecting. Only this
+    /// proves that the fault lies with that region, rather than with the request or the whole
+    /// cluster.
+    pub(crate) fn record_served_elsewhere(
+        &mut self,
+        rejecter: &str,
+        request: &Request,
+        now: Instant,
+    ) {
+        if let Some(region) = self.region_by_name_mut(rejecter) {
+            region.health.record_served_elsewhere(request, now);
+            self.select_current_region();
         }
     }
 
     pub(crate) fn local_round_trip(&self) -> Option<Duration> {
-        self.named(&self.local)?.round_trip
+        self.region_by_name(&self.local)?.round_trip
     }
 
     /// Records a measured round trip to a node.
-    pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
+    pub(crate) fn record_round_trip(&mut self, node: NodeId, round_trip: Duration) {
         let local = self.local_round_trip();
         let is_choosing = self.chooses_local_region && !self.is_used;
-        let Some(region) = self.of_node(node) else {
+        let Some(region) = self.region_of_node_mut(node) else {
             return;
         };
         let shortest = round_trip.min(region.round_trip.unwrap_or(round_trip));
         region.round_trip = Some(shortest);
         let is_nearer = local.is_some_and(|local| shortest + NEARER_BY.max(shortest / 4) < local);
-        let (is_first, name) = (
-            std::mem::take(&mut region.may_be_nearest),
-            region.name.clone(),
-        );
+        let is_first = std::mem::take(&mut region.may_be_nearest);
+        let name = region.name.clone();
         if is_nearer && name != self.local && (is_choosing || (is_first && self.allows_failover)) {
             self.set_local_region(name);
         }
     }
 
-    /// The nodes to probe in order to find the nearest region. None if no region can be nearer.
-    /// They include nodes of the local region, whose first measurement may have met a pause.
+    /// Returns the nodes to probe to find the nearest region, or none if no region can be nearer.
+    /// The local region is included, because a process stall may have inflated its first sample.
     pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
         let is_far = self
             .local_round_trip()
@@ -444,49 +466,53 @@ impl Regions {
         if !is_far || self.chosen_local_region().is_none() {
             return Vec::new();
         }
-        self.all.iter_mut().flat_map(Region::next_round).collect()
+        self.all
+            .iter_mut()
+            .flat_map(Region::next_probe_batch)
+            .collect()
     }
 
-    /// The RTT probes that are due. None if the client cannot fail over.
+    /// Returns the RTT probes that are due. There are none if the client cannot fail over.
     pub(crate) fn rtt_probes(&mut self, now: Instant) -> Vec<RttProbe> {
         if !self.may_fail_over() || now < self.next_rtt_probe {
             return Vec::new();
         }
         self.next_rtt_probe = now + RTT_PROBE_INTERVAL;
-        let probes = self.all.iter_mut().map(|region| RttProbe {
-            nodes: region.nodes.clone(),
-            is_down: region.health.outage().is_some(),
-            probe: region.next_probe(),
-        });
-        probes.collect()
+        self.all
+            .iter_mut()
+            .map(|region| RttProbe {
+                nodes: region.nodes.clone(),
+                is_down: region.health.outage_reason().is_some(),
+                probe: region.next_probe(),
+            })
+            .collect()
     }
 
-    /// Whether a region is suspect, or the client waits for its local region to return.
+    /// Returns whether a region is suspect, or the client is waiting to fail back.
     fn needs_ticks(&self) -> bool {
-        let is_awaited = |region: &Region| {
+        self.all.iter().any(|region| {
             region.health.is_suspect() || (region.name == self.local && self.is_failed_over())
-        };
-        self.all.iter().any(is_awaited)
+        })
     }
 
-    /// Whether the driver must begin to call [`Regions::tick`].
+    /// Returns whether the driver must start calling [`Regions::tick`], and assumes that it does.
     pub(crate) fn start_ticking(&mut self) -> bool {
         let starts = !self.is_ticking && self.needs_ticks();
         self.is_ticking |= starts;
         starts
     }
 
-    /// Begins the next round of probes, and returns their nodes. The driver calls this again after
-    /// [`PROBE_INTERVAL`], unless the result is `None`.
+    /// Starts the next probe round, and returns the nodes to probe. The driver calls this again
+    /// after [`PROBE_INTERVAL`], unless the result is `None`.
     pub(crate) fn tick(&mut self) -> Option<Vec<NodeId>> {
         self.is_ticking = self.needs_ticks();
         let mut probes = Vec::new();
         for region in &mut self.all {
-            if region.health.next_round() {
-                probes.extend(region.next_round());
+            if region.health.begin_probe_round() {
+                probes.extend(region.next_probe_batch());
             }
         }
-        self.choose();
+        self.select_current_region();
         self.is_ticking.then_some(probes)
     }
 }

@@ -1,9 +1,9 @@
-//! Which rejections can mean that a region is down, and which requests they concern.
+//! Classifies rejections and requests, to decide whether rejections indicate a region outage.
 
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Change, ExpirySpec, LockOperation, Quorum, Rejection, Request};
 
-/// The reason why a region's nodes reject requests.
+/// The resource whose lack makes a region's nodes reject requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RejectionCause {
     Replicas,
@@ -12,14 +12,23 @@ pub(super) enum RejectionCause {
 }
 
 impl RejectionCause {
-    /// The first shortage in the rejections of a request. `None` if any node had another reason,
-    /// such as overload.
-    pub(super) fn of(rejections: &[Rejection], region: &str) -> Option<RejectionCause> {
-        let of_one = |rejection: &Rejection| match rejection {
-            // A request with `r=all` or `each_quorum` is also rejected in a healthy region.
+    /// Returns the cause of a request's first rejection. Returns `None` if any node rejected it for
+    /// a reason that does not indicate an outage, such as overload.
+    pub(super) fn from_rejections(rejections: &[Rejection], region: &str) -> Option<Self> {
+        let first = Self::from_rejection(rejections.first()?, region)?;
+        rejections
+            .iter()
+            .all(|rejection| Self::from_rejection(rejection, region).is_some())
+            .then_some(first)
+    }
+
+    fn from_rejection(rejection: &Rejection, region: &str) -> Option<Self> {
+        match rejection {
+            // Only a lost local majority counts, because a healthy region can also reject a request
+            // with `r=all` or `each_quorum`.
             Rejection::Unavailable { regions, .. } => regions
                 .iter()
-                .any(|one| one.region == region && one.responded <= one.replicas / 2)
+                .any(|counts| counts.region == region && counts.responded <= counts.replicas / 2)
                 .then_some(RejectionCause::Replicas),
             Rejection::Recovering(_) | Rejection::Draining | Rejection::NodeRemoved => {
                 Some(RejectionCause::Replicas)
@@ -29,14 +38,11 @@ impl RejectionCause {
             }
             Rejection::ClockSkew(_) => Some(RejectionCause::Clock),
             _ => None,
-        };
-        let first = of_one(rejections.first()?)?;
-        let mut all = rejections.iter().map(of_one);
-        all.all(|cause| cause.is_some()).then_some(first)
+        }
     }
 
-    /// The reason for a failover, for the log.
-    pub(super) fn text(self) -> &'static str {
+    /// Returns the failover reason to log.
+    pub(super) fn description(self) -> &'static str {
         match self {
             RejectionCause::Replicas => "not enough replicas available",
             RejectionCause::DiskSpace => "disks full",
@@ -45,7 +51,7 @@ impl RejectionCause {
     }
 }
 
-/// The requests to one bucket that need the same from a region.
+/// A class of requests that target the same bucket and need the same resources from a region.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct RequestClass {
     bucket: String,
@@ -53,14 +59,14 @@ pub(super) struct RequestClass {
     needs_quorum: bool,
     writes: bool,
     adds_data: bool,
-    /// Whether the request itself shows that it stores a time. Other writes store one if their
+    /// Whether the request explicitly stores a timestamp. Other writes also store one if their
     /// bucket has a default TTL or the kind `lww`.
     stores_time: bool,
 }
 
 impl RequestClass {
-    /// `None` for requests that neither read nor write keys.
-    pub(super) fn of(request: &Request) -> Option<RequestClass> {
+    /// Classifies a request. Returns `None` if it neither reads nor writes keys.
+    pub(super) fn for_request(request: &Request) -> Option<RequestClass> {
         let options = request.options().copied().unwrap_or_default();
         let (quorum, keys) = match request {
             Request::Get(_) | Request::List(_) => (options.r, &[][..]),
@@ -72,16 +78,17 @@ impl RequestClass {
             needs_quorum: quorum != Some(Quorum::Count(1)),
             writes: request.is_write(),
             adds_data: keys.iter().any(|key| adds_data(&key.action)),
-            stores_time: keys.iter().any(|key| stores_time(&key.action)),
+            stores_time: keys.iter().any(|key| stores_timestamp(&key.action)),
         })
     }
 
-    /// Whether a success in this class shows that the region has what it lacked for `rejected`.
+    /// Returns whether a success in this class proves that the region has the resource that it
+    /// lacked for `rejected`.
     ///
-    /// The bucket does not matter, because one unavailable key is no outage of a region. But the
-    /// success must need the resource: a region without a quorum still serves `r=one`, and one with
-    /// full disks still serves deletes.
-    pub(super) fn disproves(&self, cause: RejectionCause, rejected: &RequestClass) -> bool {
+    /// Any bucket counts, because one unavailable key is not a region outage. The successful
+    /// request must need the resource, however: a region without a quorum still serves `r=one`, and
+    /// one with full disks still serves deletes.
+    pub(super) fn proves_recovery(&self, cause: RejectionCause, rejected: &RequestClass) -> bool {
         let writes_as_much = self.writes >= rejected.writes && self.adds_data >= rejected.adds_data;
         let needs_resource = match cause {
             RejectionCause::Replicas => true,
@@ -104,11 +111,13 @@ fn adds_data(action: &Action) -> bool {
     }
 }
 
-fn stores_time(action: &Action) -> bool {
-    let expires =
-        |lifetime: Option<ExpirySpec>| lifetime.is_some_and(|it| it != ExpirySpec::Unlimited);
+fn stores_timestamp(action: &Action) -> bool {
     match action {
-        Action::Put(values) => values.iter().any(|new| expires(new.lifetime)),
+        Action::Put(values) => values.iter().any(|value| {
+            value
+                .lifetime
+                .is_some_and(|expiry| expiry != ExpirySpec::Unlimited)
+        }),
         Action::Change(change) => {
             change.lifetime.is_some() || operations(change).any(|operation| operation.assigns())
         }
@@ -118,6 +127,8 @@ fn stores_time(action: &Action) -> bool {
 }
 
 fn operations(change: &Change) -> impl Iterator<Item = Operation> {
-    let encoded = change.operations.iter();
-    encoded.filter_map(|operation| Operation::decode(operation).ok())
+    change
+        .operations
+        .iter()
+        .filter_map(|operation| Operation::decode(operation).ok())
 }

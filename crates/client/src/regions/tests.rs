@@ -1,4 +1,4 @@
-//! Tests the choice of the region in virtual time.
+//! Tests of region selection and failover, in virtual time.
 
 use quorate_crdt::Operation;
 use quorate_protocol::{
@@ -71,7 +71,7 @@ fn quorum_unavailable(region: &str, responded: u32) -> Rejection {
     }
 }
 
-/// A client, and its driver.
+/// A client's region state, with a simulated driver and clock.
 struct World {
     regions: Regions,
     now: Instant,
@@ -83,7 +83,8 @@ impl World {
             region: region.map(str::to_owned),
             allows_failover,
         };
-        let (layout, now) = (layout(&["eu", "us", "ap"]), Instant::now());
+        let layout = layout(&["eu", "us", "ap"]);
+        let now = Instant::now();
         let regions = Regions::new(policy, &layout, NodeId(first), 0, now);
         World { regions, now }
     }
@@ -92,29 +93,31 @@ impl World {
     fn in_eu(allows_failover: bool) -> World {
         let mut world = World::new(Some("eu"), allows_failover, 1);
         for (node, ms) in [(1, 1), (7, 90), (13, 220)] {
-            world.regions.measured(NodeId(node), ms * MS);
+            world.regions.record_round_trip(NodeId(node), ms * MS);
         }
         assert_eq!(world.region(), "eu");
         world
     }
 
-    /// The region that gets a read now.
+    /// Returns the region to which a read is currently routed.
     fn region(&mut self) -> String {
         self.regions.route(&get(), self.now).to_string()
     }
 
-    /// The reason of each failover, and `None` for each failback.
-    fn reasons(&mut self) -> Vec<Option<&'static str>> {
-        let reason = |event: Event| match event.kind {
-            EventKind::Failover(reason) => Some(Some(reason)),
-            EventKind::Failback => Some(None),
-            EventKind::NewLocalRegion | EventKind::CrossRegionRetry(_) => None,
-        };
-        let events = self.regions.take_events();
-        events.into_iter().filter_map(reason).collect()
+    /// Drains the events, and returns the reason for each failover and `None` for each failback.
+    fn take_failover_reasons(&mut self) -> Vec<Option<&'static str>> {
+        self.regions
+            .take_events()
+            .into_iter()
+            .filter_map(|event| match event.kind {
+                EventKind::Failover(reason) => Some(Some(reason)),
+                EventKind::Failback => Some(None),
+                EventKind::NewLocalRegion | EventKind::CrossRegionRetry(_) => None,
+            })
+            .collect()
     }
 
-    /// Lets time pass. All nodes but the `silent` ones respond to their probes, and are ready.
+    /// Advances the clock. All nodes except the `silent` ones respond to probes as ready.
     fn run(&mut self, ms: u32, silent: &[u64]) {
         let until = self.now + ms * MS;
         while self.now < until {
@@ -123,104 +126,109 @@ impl World {
                 self.regions
                     .rtt_probes(self.now)
                     .iter()
-                    .map(|one| one.probe),
+                    .map(|rtt_probe| rtt_probe.probe),
             );
             for node in probes.into_iter().filter(|node| !silent.contains(&node.0)) {
-                self.regions.ready(node, self.now);
+                self.regions.record_ready(node, self.now);
             }
             self.now += PROBE_INTERVAL;
         }
     }
 
     /// Makes requests to all nodes of `eu` overdue.
-    fn overdue(&mut self) {
+    fn mark_eu_overdue(&mut self) {
         for node in EU {
-            self.regions.silent(NodeId(node));
+            self.regions.record_no_response(NodeId(node));
         }
     }
 
-    /// Lets `eu` reject a put again and again. Returns the last decision, and the time until then.
+    /// Rejects a put in `eu` until the client stops retrying it there. Returns the final decision
+    /// and the elapsed time.
     fn reject(&mut self, rejections: &[Rejection]) -> (RetryDecision, Duration) {
         let began = self.now;
         loop {
             match self
                 .regions
-                .rejected("eu", &put(), rejections, began, self.now)
+                .record_rejection("eu", &put(), rejections, began, self.now)
             {
                 RetryDecision::Retry => self.run(200, &[]),
                 other => return (other, self.now - began),
             }
             // This read needs no quorum, no disk space and no clock.
-            self.regions.served("eu", &get_from_one_replica());
+            self.regions.record_success("eu", &get_from_one_replica());
         }
     }
 
-    /// Lets `eu` reject one request for two seconds while it serves another one. Returns whether
-    /// the client fails over. If it does, checks that only the rejected request ends the outage.
+    /// Simulates two seconds in which `eu` rejects one request but serves another. Returns whether
+    /// the client fails over. If it does, checks that only the rejected request is used as a
+    /// half-open trial.
     fn fails_over(rejected: &Request, rejection: Rejection, served: &Request) -> bool {
-        let (mut world, rejections) = (World::in_eu(true), [rejection]);
+        let mut world = World::in_eu(true);
+        let rejections = [rejection];
         for _ in 0..10 {
             let now = world.now;
             let next = world
                 .regions
-                .rejected("eu", rejected, &rejections, now, now);
+                .record_rejection("eu", rejected, &rejections, now, now);
             if next == RetryDecision::TryRegion("us".into()) {
-                world.regions.served_instead("eu", rejected, now);
+                world.regions.record_served_elsewhere("eu", rejected, now);
                 world.run(1_000, &[]);
                 assert_eq!(&*world.regions.route(served, world.now), "us");
                 assert_eq!(&*world.regions.route(rejected, world.now), "eu");
                 return true;
             }
             world.run(200, &[]);
-            world.regions.served("eu", served);
+            world.regions.record_success("eu", served);
         }
         false
     }
 
-    /// A client that has left `eu` because of this rejection.
-    fn rejected_with(rejection: Rejection) -> World {
+    /// Returns a client that has failed over from `eu` because of this rejection.
+    fn failed_over_by(rejection: Rejection) -> World {
         let mut world = World::in_eu(true);
         let elsewhere = RetryDecision::TryRegion("us".into());
         assert_eq!(world.reject(&[rejection]), (elsewhere, 1_000 * MS));
         assert_eq!(world.region(), "eu");
-        world.regions.served_instead("eu", &put(), world.now);
+        world
+            .regions
+            .record_served_elsewhere("eu", &put(), world.now);
         assert_eq!(world.region(), "us");
         world
     }
 }
 
 #[test]
-fn stalls_of_less_than_a_second_move_no_client() {
+fn stalls_shorter_than_a_second_cause_no_failover() {
     let mut world = World::in_eu(true);
     for ms in [100, 500, 900].repeat(20) {
-        world.overdue();
+        world.mark_eu_overdue();
         world.run(ms, &EU);
         world.run(100, &[]);
     }
-    assert_eq!(world.reasons(), []);
+    assert_eq!(world.take_failover_reasons(), []);
     assert_eq!(world.regions.tick(), None);
 }
 
 #[test]
-fn one_node_that_responds_keeps_a_client_in_its_region() {
+fn one_responsive_node_prevents_a_failover() {
     for alive in EU {
         let mut world = World::in_eu(true);
-        let dead = Vec::from_iter(EU.into_iter().filter(|node| *node != alive));
+        let dead: Vec<_> = EU.into_iter().filter(|node| *node != alive).collect();
         for _ in 0..50 {
-            world.overdue();
+            world.mark_eu_overdue();
             for node in &dead {
-                world.regions.dial_failed(NodeId(*node));
+                world.regions.record_dial_failure(NodeId(*node));
             }
             world.run(100, &dead);
         }
-        assert_eq!(world.reasons(), []);
+        assert_eq!(world.take_failover_reasons(), []);
     }
 }
 
 #[test]
-fn a_stall_of_the_client_itself_is_no_outage() {
+fn a_client_stall_is_not_a_region_outage() {
     let mut world = World::in_eu(true);
-    world.overdue();
+    world.mark_eu_overdue();
     world.run(100, &EU);
     world.now += 60_000 * MS;
     world.run(100, &EU);
@@ -228,36 +236,36 @@ fn a_stall_of_the_client_itself_is_no_outage() {
 }
 
 #[test]
-fn a_client_leaves_a_silent_region_after_a_second_and_returns_when_a_node_is_ready() {
+fn client_fails_over_after_a_second_of_silence_and_fails_back_when_a_node_is_ready() {
     let mut world = World::in_eu(true);
-    world.overdue();
+    world.mark_eu_overdue();
     assert!(world.regions.start_ticking() && !world.regions.start_ticking());
     world.run(1_000, &EU);
-    assert!(world.regions.is_suspect("eu") && !world.regions.has_left("eu"));
+    assert!(world.regions.is_suspect("eu") && !world.regions.has_failed_over_from("eu"));
     world.run(100, &EU);
-    assert!(world.regions.has_left("eu"));
+    assert!(world.regions.has_failed_over_from("eu"));
     world.run(30_000, &EU);
     // This node has just started, and is not ready.
-    world.regions.responded(NodeId(1));
+    world.regions.record_response(NodeId(1));
     assert_eq!(world.region(), "us");
     assert!(world.regions.tick().is_some(), "an idle client probes too");
     world.run(1_000, &[]);
     assert_eq!(world.region(), "eu");
     let silent = Some("no response from any node for 1s");
-    assert_eq!(world.reasons(), [silent, None]);
+    assert_eq!(world.take_failover_reasons(), [silent, None]);
 }
 
 #[test]
-fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
+fn client_fails_over_immediately_if_no_node_accepts_a_connection() {
     let mut world = World::in_eu(true);
     for (nodes, next) in [(1..=6, "us"), (7..=12, "ap")] {
         for node in nodes {
             assert_ne!(world.region(), next);
-            world.regions.dial_failed(NodeId(node));
+            world.regions.record_dial_failure(NodeId(node));
         }
         assert_eq!(world.region(), next);
     }
-    // Only its local region makes the client leave a region that is up.
+    // The client leaves a healthy region only to fail back to its local one.
     world.run(3_000, &EU);
     assert_eq!(world.region(), "ap");
     world.run(1_000, &[]);
@@ -265,10 +273,10 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
 }
 
 #[test]
-fn a_region_that_rejects_for_a_second_is_left_until_it_serves_a_half_open_request() {
+fn sustained_rejections_cause_a_failover_until_a_half_open_request_succeeds() {
     let clock = Rejection::ClockSkew(String::new());
     for rejection in [quorum_unavailable("eu", 1), FULL, clock] {
-        let mut world = World::rejected_with(rejection.clone());
+        let mut world = World::failed_over_by(rejection.clone());
         let mut half_open = 0;
         for _ in 0..300 {
             world.run(100, &[]);
@@ -278,15 +286,15 @@ fn a_region_that_rejects_for_a_second_is_left_until_it_serves_a_half_open_reques
                 assert_eq!(world.reject(std::slice::from_ref(&rejection)), at_once);
             }
         }
-        assert_eq!((half_open, world.reasons().len()), (30, 1));
-        world.regions.served("eu", &put());
-        assert_eq!(world.reasons(), [None]);
+        assert_eq!((half_open, world.take_failover_reasons().len()), (30, 1));
+        world.regions.record_success("eu", &put());
+        assert_eq!(world.take_failover_reasons(), [None]);
     }
 }
 
 #[test]
-fn a_client_without_half_open_requests_returns_after_ten_seconds() {
-    let mut world = World::rejected_with(FULL);
+fn client_without_half_open_requests_fails_back_after_ten_seconds() {
+    let mut world = World::failed_over_by(FULL);
     world.run(9_900, &[]);
     assert_eq!(world.region(), "us");
     world.run(1_100, &[]);
@@ -294,7 +302,7 @@ fn a_client_without_half_open_requests_returns_after_ten_seconds() {
 }
 
 #[test]
-fn overload_and_quorums_beyond_a_local_majority_fail_in_the_region() {
+fn overload_and_quorums_beyond_a_local_majority_cause_no_failover() {
     let all = [
         vec![Rejection::Overloaded],
         vec![FULL, Rejection::Overloaded],
@@ -321,53 +329,61 @@ fn a_key_without_replicas_fails_while_the_region_serves_other_keys() {
         let began = world.now;
         let first = world
             .regions
-            .rejected("eu", &put(), &rejections, began, began);
+            .record_rejection("eu", &put(), &rejections, began, began);
         world.run(200, &[]);
-        world.regions.served("eu", &put());
-        let second = (world.regions).rejected("eu", &put(), &rejections, began, world.now);
+        world.regions.record_success("eu", &put());
+        let second = world
+            .regions
+            .record_rejection("eu", &put(), &rejections, began, world.now);
         assert_eq!((first, second), (RetryDecision::Retry, RetryDecision::Fail));
     }
 }
 
 #[test]
-fn without_failover_a_client_never_moves() {
+fn client_never_switches_regions_if_failover_is_disabled() {
     let mut world = World::in_eu(false);
     assert_eq!(world.reject(&[FULL]), (RetryDecision::Fail, Duration::ZERO));
-    world.overdue();
+    world.mark_eu_overdue();
     for node in EU {
-        world.regions.dial_failed(NodeId(node));
+        world.regions.record_dial_failure(NodeId(node));
     }
     world.run(5_000, &EU);
     world.regions.use_layout(&layout(&["us", "ap"]));
-    assert_eq!((world.region(), world.reasons()), ("eu".into(), vec![]));
+    assert_eq!(
+        (world.region(), world.take_failover_reasons()),
+        ("eu".into(), vec![])
+    );
 }
 
 #[test]
-fn a_client_leaves_a_region_that_has_retired() {
+fn client_fails_over_from_a_removed_region() {
     let mut world = World::in_eu(true);
     world.regions.use_layout(&layout(&["us", "ap"]));
     assert_eq!(world.region(), "us");
-    assert_eq!(world.reasons(), [Some("region removed from cluster")]);
+    assert_eq!(
+        world.take_failover_reasons(),
+        [Some("region removed from cluster")]
+    );
     assert_eq!(world.regions.tick(), None);
 }
 
 #[test]
 fn only_the_first_measurement_makes_a_region_the_nearest() {
     let mut world = World::new(None, true, 13);
-    world.regions.measured(NodeId(13), 220 * MS);
+    world.regions.record_round_trip(NodeId(13), 220 * MS);
     assert_eq!(world.regions.probes_for_nearest().len(), 12);
     for (node, ms) in [(1, 30), (7, 29)] {
-        world.regions.measured(NodeId(node), ms * MS);
+        world.regions.record_round_trip(NodeId(node), ms * MS);
     }
     for _ in 0..100 {
         assert_eq!(world.region(), "eu");
-        world.regions.measured(NodeId(1), 300 * MS);
-        world.regions.measured(NodeId(7), MS);
+        world.regions.record_round_trip(NodeId(1), 300 * MS);
+        world.regions.record_round_trip(NodeId(7), MS);
     }
-    assert_eq!(world.reasons(), []);
+    assert_eq!(world.take_failover_reasons(), []);
 
     let mut near = World::new(None, true, 1);
-    near.regions.measured(NodeId(1), MS);
+    near.regions.record_round_trip(NodeId(1), MS);
     assert_eq!(near.regions.probes_for_nearest(), []);
 }
 
@@ -375,13 +391,13 @@ fn only_the_first_measurement_makes_a_region_the_nearest() {
 fn the_configured_region_is_used_however_far_it_is() {
     let mut world = World::new(Some("ap"), true, 1);
     for (node, ms) in [(13, 220), (1, 1), (7, 90)] {
-        world.regions.measured(NodeId(node), ms * MS);
+        world.regions.record_round_trip(NodeId(node), ms * MS);
     }
     assert_eq!(world.region(), "ap");
 }
 
 #[test]
-fn rtts_are_probed_once_a_second_and_only_where_there_are_several() {
+fn rtts_are_probed_once_a_second_and_only_with_several_regions() {
     let World { mut regions, now } = World::in_eu(true);
     assert_eq!(regions.rtt_probes(now), []);
     assert_eq!(regions.rtt_probes(now + FIRST_RTT_PROBE).len(), 3);
@@ -389,7 +405,7 @@ fn rtts_are_probed_once_a_second_and_only_where_there_are_several() {
     assert_eq!(regions.rtt_probes(now + 2 * RTT_PROBE_INTERVAL).len(), 3);
 
     regions.use_layout(&layout(&["eu"]));
-    regions.silent(NodeId(1));
+    regions.record_no_response(NodeId(1));
     assert_eq!(regions.rtt_probes(now + 9 * RTT_PROBE_INTERVAL), []);
     assert!(!regions.start_ticking());
 }
@@ -417,12 +433,13 @@ fn only_writes_that_add_data_show_that_disks_have_space() {
 fn only_writes_that_store_a_time_show_that_clock_skew_has_ended() {
     let skew = || Rejection::ClockSkew(String::new());
     let expiring = |bucket| {
-        let (value, lifetime) = (Value::new("v"), Some(ExpirySpec::Ms(60_000)));
+        let value = Value::new("v");
+        let lifetime = Some(ExpirySpec::Ms(60_000));
         write(bucket, Action::Put(vec![NewValue { value, lifetime }]))
     };
     assert!(World::fails_over(&expiring("b"), skew(), &put()));
     assert!(!World::fails_over(&expiring("b"), skew(), &expiring("c")));
-    // A plain put stores a time only because of the properties of its bucket.
+    // A plain put stores a timestamp only if its bucket's properties require one.
     let elsewhere = write("c", Action::put(Value::new("v")));
     assert!(World::fails_over(&put(), skew(), &elsewhere));
     assert!(!World::fails_over(&put(), skew(), &put()));
@@ -433,11 +450,15 @@ fn a_slow_handshake_does_not_decide_the_local_region() {
     for (first, other) in [(1, 7), (7, 1)] {
         let mut world = World::new(None, true, first);
         let handshake = |node| if node == 1 { 100 * MS } else { 50 * MS };
-        world.regions.measured(NodeId(first), handshake(first));
+        world
+            .regions
+            .record_round_trip(NodeId(first), handshake(first));
         let probes = world.regions.probes_for_nearest();
         assert!(probes.iter().any(|node| EU.contains(&node.0)));
-        world.regions.measured(NodeId(other), handshake(other));
-        world.regions.measured(NodeId(2), MS);
+        world
+            .regions
+            .record_round_trip(NodeId(other), handshake(other));
+        world.regions.record_round_trip(NodeId(2), MS);
         assert_eq!(world.region(), "eu");
     }
 }
@@ -447,7 +468,7 @@ fn the_nearest_region_replaces_a_retired_local_region_unless_that_is_configured(
     for region in [None, Some("eu")] {
         let mut world = World::new(region, true, 1);
         for (node, ms) in [(1, 1), (7, 90), (13, 220)] {
-            world.regions.measured(NodeId(node), ms * MS);
+            world.regions.record_round_trip(NodeId(node), ms * MS);
         }
         assert_eq!(world.region(), "eu");
         world.regions.use_layout(&layout(&["us", "ap"]));
@@ -466,7 +487,7 @@ fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
         );
     }
     let [event] = world.regions.take_events().try_into().unwrap();
-    let kind = EventKind::CrossRegionRetry(RejectionCause::DiskSpace.text());
+    let kind = EventKind::CrossRegionRetry(RejectionCause::DiskSpace.description());
     assert_eq!((&*event.from, &*event.to, event.kind), ("eu", "us", kind));
 }
 

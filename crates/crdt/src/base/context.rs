@@ -5,12 +5,12 @@ use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};
 
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::TotalVersions;
-use crate::base::wire::{decoded, encoded};
+use crate::base::wire::{decode_versioned, encode_versioned};
 
 /// The causal context of a response: what a client has read of a key.
 ///
-/// For whole values and most items, the context contains their dots. For a counter it contains the
-/// sum that was read. A removal then subtracts this sum, and keeps what others have added since.
+/// For opaque values and most items, the context holds their dots. For a counter, it holds the sum
+/// that was read, so a removal subtracts that sum and preserves later increments.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct CausalContext {
     /// The dot ranges of the values or items that were read. Counters are in `sums` instead.
@@ -24,7 +24,7 @@ pub struct CausalContext {
 const FORMAT: u8 = 1;
 
 impl From<DotSet> for CausalContext {
-    /// The context that names these dots, with their ranges.
+    /// Creates a context that covers these dots.
     fn from(dots: DotSet) -> Self {
         CausalContext {
             dots,
@@ -34,7 +34,7 @@ impl From<DotSet> for CausalContext {
 }
 
 impl CausalContext {
-    /// The context that names the dots of these values.
+    /// Creates a context that covers the dot ranges of these values.
     #[must_use]
     pub fn of<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
         let mut dots = DotSet::new();
@@ -56,9 +56,9 @@ impl CausalContext {
         self.dots.contains(dot)
     }
 
-    /// Whether another response has shown exactly the same items, with the same sums.
+    /// Whether both contexts cover the same items and the same counter sums.
     pub(crate) fn has_same_items(&self, other: &CausalContext) -> bool {
-        (&self.dots, &self.sums) == (&other.dots, &other.sums)
+        self.dots == other.dots && self.sums == other.sums
     }
 
     /// Whether nothing was read.
@@ -70,7 +70,7 @@ impl CausalContext {
     /// Encodes the context, to be sealed for the client with `ContextKey::seal`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encoded(FORMAT, |out| self.put(out))
+        encode_versioned(FORMAT, |out| self.put(out))
     }
 
     /// Decodes the output of [`CausalContext::encode`].
@@ -78,7 +78,7 @@ impl CausalContext {
     /// # Errors
     /// If the bytes are not the output of [`CausalContext::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decoded(FORMAT, bytes, CausalContext::read)
+        decode_versioned(FORMAT, bytes, CausalContext::read)
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {

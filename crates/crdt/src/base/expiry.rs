@@ -7,19 +7,19 @@ use quorate_causal::Expiry;
 pub struct ExpiryUpdate {
     /// In milliseconds since the Unix epoch. `None` if the value does not expire.
     pub at_ms: Option<u64>,
-    /// How a write affects the value's current expiry time.
+    /// How the update treats the value's current expiry time.
     pub rule: ExpiryRule,
 }
 
-/// Whether a [`ExpiryUpdate`] replaces the present one.
+/// When an [`ExpiryUpdate`] replaces the current expiry time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ExpiryRule {
-    /// It always does.
+    /// Always replaces the expiry time.
     #[default]
     Set,
-    /// A value that exists keeps its expiry time.
+    /// Applies only to a new value. An existing value keeps its expiry time.
     IfNew,
-    /// A value that expires later, or never, keeps its expiry time.
+    /// Only extends the expiry time. A value that expires later, or never, is unaffected.
     AtLeast,
 }
 
@@ -34,48 +34,51 @@ pub struct CrdtExpiry {
 }
 
 impl CrdtExpiry {
-    /// The expiry of a value that expires at `at_ms`, and whose items expire at these times.
+    /// Combines the expiry time of a value, `at_ms`, with the expiry times of its items.
     pub(crate) fn new(at_ms: Option<u64>, items: impl Iterator<Item = Option<u64>>) -> CrdtExpiry {
-        let partial_ms = items.flatten().min().filter(|first| *first < end(at_ms));
+        let partial_ms = items
+            .flatten()
+            .min()
+            .filter(|first| *first < deadline_ms(at_ms));
         CrdtExpiry { at_ms, partial_ms }
     }
 }
 
-/// The time of an expiry time, where a value that does not expire has the latest.
-fn end(at_ms: Option<u64>) -> u64 {
+/// Makes expiry times comparable by mapping "never" to `u64::MAX`.
+fn deadline_ms(at_ms: Option<u64>) -> u64 {
     at_ms.unwrap_or(u64::MAX)
 }
 
-/// Whether an expiry time has passed at the time `at_ms`.
-pub(crate) fn is_over(end_ms: Option<u64>, at_ms: u64) -> bool {
+/// Whether the expiry time `end_ms` has been reached at `at_ms`.
+pub(crate) fn has_expired(end_ms: Option<u64>, at_ms: u64) -> bool {
     end_ms.is_some_and(|end_ms| end_ms <= at_ms)
 }
 
-/// When a value expires whose items expire at these times. `None` if it does not, or has no items.
-pub(crate) fn latest_end(ends: impl Iterator<Item = Option<u64>>) -> Option<u64> {
+/// Returns the latest of these expiry times. `None` if there are none, or if an item never expires.
+pub(crate) fn latest_expiry_ms(ends: impl Iterator<Item = Option<u64>>) -> Option<u64> {
     ends.reduce(|a, b| Some(a?.max(b?))).flatten()
 }
 
 impl ExpiryUpdate {
-    /// Whether the result depends on the present expiry time of the value.
-    pub(crate) fn needs_present(self) -> bool {
+    /// Whether the result depends on the value's current expiry time.
+    pub(crate) fn needs_current_expiry(self) -> bool {
         self.rule != ExpiryRule::Set
     }
 
-    /// Whether a value that expires at this time keeps its expiry time.
-    pub(crate) fn keeps(self, present_ms: Option<u64>) -> bool {
+    /// Whether this update leaves the expiry time `current_ms` unchanged.
+    pub(crate) fn is_noop_for(self, current_ms: Option<u64>) -> bool {
         match self.rule {
             ExpiryRule::Set => false,
             ExpiryRule::IfNew => true,
-            ExpiryRule::AtLeast => end(present_ms) >= end(self.at_ms),
+            ExpiryRule::AtLeast => deadline_ms(current_ms) >= deadline_ms(self.at_ms),
         }
     }
 
-    /// The expiry time of a new value that replaces values which expire at these times. Values that
-    /// have expired already do not count.
-    pub(crate) fn of_new_value(self, replaced: impl Iterator<Item = Option<u64>>) -> Expiry {
-        let latest = replaced.max_by_key(|at_ms| end(*at_ms));
-        let kept = latest.filter(|latest| self.keeps(*latest));
+    /// Returns the expiry of a new value, given the expiry times of the unexpired values that it
+    /// replaces.
+    pub(crate) fn for_new_value(self, replaced: impl Iterator<Item = Option<u64>>) -> Expiry {
+        let latest = replaced.max_by_key(|at_ms| deadline_ms(*at_ms));
+        let kept = latest.filter(|latest| self.is_noop_for(*latest));
         Expiry::first(kept.unwrap_or(self.at_ms))
     }
 }

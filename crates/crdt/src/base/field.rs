@@ -8,19 +8,18 @@ use thiserror::Error;
 /// Maximum length of a field's name in bytes, without its suffix.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// The kind of a CRDT. A bucket has one of the first three kinds. The fields of a map can
-/// have any of them.
+/// The data type of a CRDT. A bucket can be a counter, set or map. A map field can have any type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
-    /// A number that clients add to.
+    /// A PN-counter.
     Counter,
-    /// A set of texts.
+    /// An observed-remove set of strings.
     Set,
-    /// Fields, each with a value of its own kind.
+    /// An observed-remove map of typed fields.
     Map,
-    /// A flag, only in maps. If one client sets it while another clears it, it stays set.
+    /// An enable-wins flag. Only valid in maps.
     Flag,
-    /// A text, only in maps. The last writer wins.
+    /// A last-writer-wins string register. Only valid in maps.
     Register,
 }
 
@@ -45,13 +44,13 @@ impl Kind {
         }
     }
 
-    /// The kind of that name.
+    /// Parses the output of [`Kind::name`].
     #[must_use]
-    pub fn of_name(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Kind::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// The byte that stands for the kind. 6 is taken: it marks the value of a Redis client.
+    /// Returns the kind's tag in encodings. Tag 6 is reserved for Redis values.
     pub(crate) fn code(self) -> u8 {
         match self {
             Kind::Counter => 1,
@@ -62,7 +61,7 @@ impl Kind {
         }
     }
 
-    pub(crate) fn of_code(code: u8) -> Option<Self> {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
         Kind::ALL.into_iter().find(|kind| kind.code() == code)
     }
 }
@@ -73,18 +72,18 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A field of a map: a name and a kind, written as one word, such as `hits_counter`. `hits_counter`
-/// and `hits_set` are two different fields.
+/// A map field, identified by a name and a kind, and written as `hits_counter`. `hits_counter` and
+/// `hits_set` are different fields.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Field {
     name: String,
     kind: Kind,
 }
 
-/// Why a word is not a valid field.
+/// An invalid field name.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum FieldError {
-    /// The word does not say the kind of the field.
+    /// The name lacks a valid type suffix.
     #[error(
         "invalid field name '{0}': expected a name followed by _counter, _set, _map, _flag or \
          _register"
@@ -96,7 +95,7 @@ pub enum FieldError {
 }
 
 impl Field {
-    /// A field with this name, without its suffix, and this kind.
+    /// Creates a field. `name` excludes the type suffix.
     ///
     /// # Errors
     /// If the name is empty or too long.
@@ -129,15 +128,15 @@ impl Field {
 impl FromStr for Field {
     type Err = FieldError;
 
-    fn from_str(word: &str) -> Result<Self, FieldError> {
-        let parts = word.rsplit_once('_');
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        let parts = text.rsplit_once('_');
         let field = parts.and_then(|(name, suffix)| {
-            let kind = Kind::of_name(suffix)?;
+            let kind = Kind::from_name(suffix)?;
             (!name.is_empty()).then_some((name, kind))
         });
         match field {
             Some((name, kind)) => Field::new(name, kind),
-            None => Err(FieldError::NoKind(word.chars().take(80).collect())),
+            None => Err(FieldError::NoKind(text.chars().take(80).collect())),
         }
     }
 }

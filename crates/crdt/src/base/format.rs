@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record, Sibling};
 
-/// The format of the payloads of one kind. The defaults are for payloads that need no special care.
+/// Inspects the payloads of one value kind. The default methods suit payloads without metadata.
 pub(crate) trait Format {
     /// Whether a payload only removes other values.
     fn is_removal(&self, _payload: &[u8]) -> bool {
@@ -21,19 +21,20 @@ pub(crate) trait Format {
         false
     }
 
-    /// The length of the first part of a payload, which is all that an overwrite needs of it. This
-    /// part is a valid payload itself. `None` unless the payload is a whole value with its data.
+    /// Returns the length of the payload's header, which is all that an overwrite needs to read.
+    /// The header is itself a valid payload. `None` unless the payload holds a complete value.
     fn header_bytes(&self, _payload: &[u8]) -> Option<usize> {
         None
     }
 
-    /// The payload of an expired value without its data, if a replica may delete that by itself.
+    /// Strips the data from an expired value's payload, if a replica may do so without
+    /// confirmation.
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         None
     }
 
-    /// The record without the data of the items whose expiry other replicas have confirmed, if
-    /// that saves enough bytes.
+    /// Strips the data from the items whose expiry the other replicas have confirmed. Returns
+    /// `None` if that saves too few bytes.
     fn without_confirmed_data(
         &self,
         _record: &Record,
@@ -54,7 +55,7 @@ pub(crate) trait Format {
         value.expiry.at_ms()
     }
 
-    /// Whether an expired value must stay, because it hides others in the record.
+    /// Whether an expired value must be retained because it shadows other values in the record.
     fn hides_others(&self, _record: &Record) -> bool {
         false
     }

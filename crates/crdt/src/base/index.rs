@@ -18,10 +18,11 @@ use crate::base::write::{Change, NextDot, Write, WriteContext};
 
 /// The index of one record. Use it through [`LazyIndex`](crate::LazyIndex).
 ///
-/// An operation returns `None` if it needs the whole record or fails. It has then created no dot,
-/// and the caller repeats it without the index.
+/// An operation returns `None` if it fails or needs the whole record. In that case no dot was
+/// created, and the caller retries without the index.
 pub trait CollectionIndex: Debug + Send {
-    /// Follows a merge, after which the key has `record`. After `None`, drop the index.
+    /// Updates the index after a merge that resulted in `record`. Drop the index if this returns
+    /// `None`.
     fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()>;
 
     /// Like [`ValueSemantics::change`](crate::ValueSemantics::change). The index still describes
@@ -48,7 +49,7 @@ pub trait CollectionIndex: Debug + Send {
     fn memory_bytes(&self) -> usize;
 }
 
-/// A set of items that a mutator cannot tell apart, except by their names and timestamps.
+/// An equivalence class of items that a mutator distinguishes only by name and timestamp.
 pub(crate) trait ItemClass: Copy + Ord {
     /// The index keys of a sibling. `None` if it cannot be indexed.
     fn keys_of(sibling: &Sibling) -> Option<ItemKeys<Self>>;
@@ -58,7 +59,7 @@ pub(crate) trait ItemClass: Copy + Ord {
 pub(crate) struct ItemKeys<C> {
     pub(crate) class: C,
     pub(crate) name: Option<Bytes>,
-    /// The default if the item has none.
+    /// `Timestamp::default()` if the item has no timestamp.
     pub(crate) timestamp: Timestamp,
 }
 
@@ -71,11 +72,13 @@ pub(crate) struct ItemIndex<C> {
 }
 
 impl<C: ItemClass> ItemIndex<C> {
-    /// `None` if an item cannot be indexed.
-    pub(crate) fn of(record: &Record) -> Option<Self> {
-        let (mut names, mut classes) = (Vec::new(), BTreeMap::<C, Vec<_>>::new());
+    /// Builds the index. Returns `None` if any item cannot be indexed.
+    pub(crate) fn build(record: &Record) -> Option<Self> {
+        let mut names = Vec::new();
+        let mut classes: BTreeMap<C, Vec<_>> = BTreeMap::new();
         for sibling in record.live() {
-            let (keys, dot) = (C::keys_of(sibling)?, sibling.range.dot);
+            let keys = C::keys_of(sibling)?;
+            let dot = sibling.range.dot;
             names.extend(keys.name.map(|name| (name, dot)));
             classes
                 .entry(keys.class)
@@ -84,9 +87,9 @@ impl<C: ItemClass> ItemIndex<C> {
         }
         let classes = classes
             .into_iter()
-            .map(|(class, items)| (class, BTreeSet::from_iter(items)));
+            .map(|(class, items)| (class, items.into_iter().collect()));
         Some(ItemIndex {
-            by_name: BTreeSet::from_iter(names),
+            by_name: names.into_iter().collect(),
             by_class: classes.collect(),
         })
     }
@@ -94,7 +97,8 @@ impl<C: ItemClass> ItemIndex<C> {
     /// See [`CollectionIndex::update`].
     pub(crate) fn update(&mut self, record: &Record, diff: &RecordDiff) -> Option<()> {
         for sibling in &diff.old {
-            let (keys, dot) = (C::keys_of(sibling)?, sibling.range.dot);
+            let keys = C::keys_of(sibling)?;
+            let dot = sibling.range.dot;
             if let Some(name) = keys.name {
                 self.by_name.remove(&(name, dot));
             }
@@ -105,7 +109,8 @@ impl<C: ItemClass> ItemIndex<C> {
             }
         }
         for dot in diff.delta.live().iter().map(|sibling| sibling.range.dot) {
-            // The names share the payloads of the record. Those of the delta pin a network buffer.
+            // Take the name from the record, because a slice of the delta would pin a network
+            // buffer.
             let keys = C::keys_of(record.find(dot)?)?;
             self.by_name.extend(keys.name.map(|name| (name, dot)));
             self.by_class
@@ -117,7 +122,7 @@ impl<C: ItemClass> ItemIndex<C> {
     }
 
     /// The items with exactly this name.
-    pub(crate) fn named(&self, name: &Bytes) -> impl Iterator<Item = Dot> {
+    pub(crate) fn with_name(&self, name: &Bytes) -> impl Iterator<Item = Dot> {
         self.starting_at(name)
             .map_while(move |(other, dot)| (other == name).then_some(*dot))
     }
@@ -143,13 +148,13 @@ impl<C: ItemClass> ItemIndex<C> {
             .map(|(class, items)| (*class, items.iter().rev().map(|(_, dot)| *dot)))
     }
 
-    /// Assumes that the nodes of both B-trees are half full.
+    /// Estimates heap usage, assuming that the nodes of both B-trees are half full.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.by_name.len() * 2 * (size_of::<(Bytes, Dot)>() + size_of::<(Timestamp, Dot)>())
     }
 }
 
-/// The siblings of a record that have these dots, without its tombstones.
+/// Returns a record with only the siblings that have these dots, and no tombstones.
 pub(crate) fn projection(record: &Record, dots: &BTreeSet<Dot>) -> Record {
     let live = dots.iter().filter_map(|dot| record.find(*dot));
     Record::from_parts(live.cloned().collect(), DotSet::new())

@@ -7,25 +7,25 @@ use crate::base::index::CollectionIndex;
 use crate::base::rules::ValueSemantics;
 use crate::base::write::{Change, NextDot, Write, WriteContext};
 
-/// A record is indexed at this operation. Building an index costs as much as several operations
-/// without one, so it does not pay for a record that is evicted after one or two.
+/// The number of operations on a record that triggers indexing. Building an index costs as much as
+/// several unindexed operations, which is wasted on a record that is evicted after one or two.
 const OPERATIONS_UNTIL_INDEXED: u8 = 4;
 
 /// The index of one record, built once the record is used repeatedly. Pass each change of the
 /// record to [`LazyIndex::update`].
 ///
-/// An operation returns what [`ValueSemantics`] would return, which builds with debug assertions
-/// verify. After `None`, no dot was created, and the caller must use [`ValueSemantics`] instead.
+/// Operations return the same result as [`ValueSemantics`], which debug builds verify. If one
+/// returns `None`, no dot was created, and the caller must fall back to [`ValueSemantics`].
 #[derive(Debug, Default)]
 pub struct LazyIndex {
     /// The index, with the name of the value kind for which it was built.
     built: Option<(&'static str, Box<dyn CollectionIndex>)>,
-    /// The operations without an index since the last attempt to build one.
+    /// The number of unindexed operations since the last attempt to build an index.
     operations: u8,
 }
 
 impl LazyIndex {
-    /// Follows a merge, after which the key has `record`.
+    /// Updates the index after a merge that resulted in `record`.
     pub fn update(&mut self, record: &Record, diff: &RecordDiff) {
         self.built
             .take_if(|(_, index)| index.update(record, diff).is_none());
@@ -43,11 +43,13 @@ impl LazyIndex {
             return None;
         }
         let mut created = Vec::new();
-        let change = self.get(rules, inputs.own)?.change(write, inputs, &mut || {
-            let range = next_dot();
-            created.push(range);
-            range
-        });
+        let change = self
+            .get_or_build(rules, inputs.own)?
+            .change(write, inputs, &mut || {
+                let range = next_dot();
+                created.push(range);
+                range
+            });
         debug_assert!(change.is_some() || created.is_empty());
         let mut created = created.into_iter();
         let mut replay = || created.next().expect("the index has created as many dots");
@@ -68,7 +70,7 @@ impl LazyIndex {
         now_ms: u64,
         bytes_max: usize,
     ) -> Option<Vec<Reply>> {
-        let index = self.get(rules, record)?;
+        let index = self.get_or_build(rules, record)?;
         let replies = index.run_reads(record, commands, now_ms, bytes_max)?;
         debug_assert_eq!(
             Ok(&replies),
@@ -87,7 +89,7 @@ impl LazyIndex {
             .map_or(0, |(_, index)| index.memory_bytes())
     }
 
-    fn get(
+    fn get_or_build(
         &mut self,
         rules: &dyn ValueSemantics,
         record: &Record,

@@ -2,11 +2,11 @@
 
 use thiserror::Error;
 
-/// How long an operation may be retried after the client created its id: a minute. If the id
-/// contains its time, an operation that is older is rejected.
+/// The retry window of an operation, measured from the creation of its id: one minute. An older
+/// operation is rejected if its id carries a timestamp.
 pub const RETRY_MS: u64 = 60_000;
-/// How long a counter remembers the ids of counted operations at least. It is twice [`RETRY_MS`],
-/// so that clocks may differ by [`RETRY_MS`].
+/// The minimum time for which a counter retains operation ids. It is twice [`RETRY_MS`], which
+/// tolerates a clock skew of [`RETRY_MS`].
 pub const REMEMBERED_MS: u64 = 2 * RETRY_MS;
 /// The minimum retention of an operation id that the client marks as retried: a day, because the
 /// first node that counted the operation may have crashed before replicating it. Such operations
@@ -15,26 +15,26 @@ pub const RETRIED_OP_ID_RETENTION_MS: u64 = 86_400_000;
 /// Maximum length of an id's text in bytes.
 pub const OP_ID_BYTES_MAX: usize = 128;
 
-/// The id of an operation, the same for every node and every attempt. The client makes one for each
-/// operation, and sends the same id again if the outcome is unknown.
+/// An idempotency key. The client generates one per operation, and sends it again with every retry
+/// after an unknown outcome, to any node.
 ///
-/// Any text is valid. A UUID of version 7 is best. It contains the time of its creation, so a node
-/// can reject an operation that is too old to be recognised, instead of counting it twice.
+/// Any string is valid, but a UUIDv7 is best. Its timestamp lets a node reject an operation that is
+/// too old to deduplicate, instead of counting it twice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpId {
-    /// 64 bits are enough. With 10,000 remembered operations, the probability that a new one is
-    /// mistaken for one of them is one in 10^15.
+    /// A 64-bit hash of the id. With 10,000 retained ids, the probability that a new id collides
+    /// with one of them is one in 10^15.
     pub(crate) key: u64,
     made_ms: Option<u64>,
 }
 
-/// The text is not a valid id of an operation.
+/// An operation id is empty or too long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("invalid op_id length: {0} bytes (must be 1 to {OP_ID_BYTES_MAX})")]
 pub struct OpIdError(pub usize);
 
 impl OpId {
-    /// The id with this text.
+    /// Parses an operation id.
     ///
     /// # Errors
     /// If the text is empty or too long.
@@ -42,7 +42,7 @@ impl OpId {
         if text.is_empty() || text.len() > OP_ID_BYTES_MAX {
             return Err(OpIdError(text.len()));
         }
-        Ok(match uuid(text) {
+        Ok(match parse_uuid(text) {
             Some(uuid) => OpId {
                 key: hash(&uuid.to_be_bytes()),
                 made_ms: (uuid >> 76 & 0xf == 7).then_some((uuid >> 80) as u64),
@@ -54,7 +54,8 @@ impl OpId {
         })
     }
 
-    /// When the id was made, in milliseconds since the Unix epoch, if it contains that time.
+    /// Returns the creation time of a UUIDv7, in milliseconds since the Unix epoch. `None` for
+    /// other ids.
     #[must_use]
     pub fn made_ms(self) -> Option<u64> {
         self.made_ms
@@ -67,7 +68,7 @@ fn hash(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(*first)
 }
 
-fn uuid(text: &str) -> Option<u128> {
+fn parse_uuid(text: &str) -> Option<u128> {
     let dashes = [8, 13, 18, 23];
     if text.len() != 36 || !text.is_ascii() {
         return None;
@@ -92,15 +93,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_text_is_an_op_id_and_a_uuid_v7_contains_its_time() {
-        let of = |text: &str| OpId::of(text).unwrap();
-        let first = of("0190f3a2-7b1c-7def-8123-456789abcdef");
+    fn any_string_is_valid_and_uuid_v7_has_a_timestamp() {
+        let parse = |text: &str| OpId::of(text).unwrap();
+        let first = parse("0190f3a2-7b1c-7def-8123-456789abcdef");
         assert_eq!(first.made_ms(), Some(0x0190_f3a2_7b1c));
-        assert_eq!(of("0190F3A2-7B1C-7DEF-8123-456789ABCDEF"), first);
-        assert_eq!(of("1c5c4b12-7b1c-4def-8123-456789abcdef").made_ms(), None);
-        assert_eq!(of("0190f3a2+7b1c-7def-8123-456789abcdef").made_ms(), None);
-        assert_eq!(of("order 17"), of("order 17"));
-        assert_ne!(of("order 17"), of("order 18"));
+        assert_eq!(parse("0190F3A2-7B1C-7DEF-8123-456789ABCDEF"), first);
+        assert_eq!(
+            parse("1c5c4b12-7b1c-4def-8123-456789abcdef").made_ms(),
+            None
+        );
+        assert_eq!(
+            parse("0190f3a2+7b1c-7def-8123-456789abcdef").made_ms(),
+            None
+        );
+        assert_eq!(parse("order 17"), parse("order 17"));
+        assert_ne!(parse("order 17"), parse("order 18"));
         assert_eq!(OpId::of(""), Err(OpIdError(0)));
         assert_eq!(OpId::of(&"x".repeat(129)), Err(OpIdError(129)));
     }

@@ -7,67 +7,69 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 use quorate_redis::KeyCommand;
 
 use crate::base::field::{Field, Kind};
-use crate::base::wire::{decoded, encoded, malformed, put_signed, put_text, rest, signed, text};
+use crate::base::wire::{
+    convert_redis_error, decode_versioned, encode_versioned, put_i64, put_text, read_i64,
+    read_remaining, read_text,
+};
 
-/// How deep maps may be nested.
+/// The maximum nesting depth of maps.
 pub const DEPTH_MAX: usize = 8;
 
-/// How many elements and fields one operation may name, over all its lists and at every depth. This
-/// is twice what a value may hold, so that one operation can replace a whole value. Without this
-/// limit, an operation of the largest accepted size could name millions of them, and occupy the
-/// node for a second.
+/// The maximum number of elements and fields in one operation, across all nesting levels. It is
+/// twice the item limit of a value, so that one operation can replace an entire value. Without this
+/// limit, a maximum-size operation could list millions of them and block the node for a second.
 pub const NAMED_MAX: usize = 20_000;
 
-/// The error for an operation that names more than [`NAMED_MAX`] elements and fields.
+/// The error message for an operation that exceeds [`NAMED_MAX`].
 pub(crate) const NAMES_TOO_MANY: &str =
     "too many elements and fields (limit 20000); split the operation";
 
 /// An operation on a CRDT. Additions need no context.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Adds a number to a counter. A negative number counts down.
+    /// Adds a number to a counter. A negative number decrements it.
     Increment(i64),
-    /// Adds a number to a counter, unless the result would be out of bounds. For example, it
-    /// reserves an item that is in stock, or counts a request of a client that has some left.
+    /// Adds a number to a counter, unless the result would be out of bounds. Useful for stock
+    /// reservations and request quotas.
     BoundedIncrement {
         /// The number to add.
         by: i64,
         /// The bound of the result.
         bound: Bound,
     },
-    /// Adds elements to a set, and removes others. An element that another client adds concurrently
-    /// stays.
+    /// Adds elements to a set, and removes others. A concurrent addition wins over a removal.
     ///
     /// On a map, `remove` names fields.
     Change {
         /// Elements to add.
         add: Vec<String>,
-        /// Elements to remove, as far as the client has seen them.
+        /// Elements to remove. Only additions that the client has observed are removed.
         remove: Vec<String>,
     },
-    /// Changes some fields of a map, and removes others with everything that was seen in them.
+    /// Updates some fields of a map, and removes others with their observed contents.
     Update {
         /// The operation for each changed field.
         update: BTreeMap<Field, Operation>,
-        /// Fields to remove, as far as the client has seen them.
+        /// Fields to remove. Only contents that the client has observed are removed.
         remove: Vec<Field>,
     },
-    /// Sets the text of a register in a map.
+    /// Assigns a string to a register in a map.
     Assign(String),
-    /// Sets a flag in a map, or clears it as far as the client has seen it set.
+    /// Enables or disables a flag in a map. Disabling only cancels enables that the client has
+    /// observed.
     Flag(bool),
-    /// Removes everything that the client has seen of a key.
+    /// Removes all contents of a key that the client has observed.
     Delete,
     /// Runs a Redis command on a value of kind `redis`.
     Redis(KeyCommand),
 }
 
-/// A bound of a counter.
+/// An inclusive bound on a counter's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bound {
-    /// The counter may not be less than this number.
+    /// The lower bound.
     Min(i64),
-    /// The counter may not be more than this number.
+    /// The upper bound.
     Max(i64),
 }
 
@@ -94,14 +96,14 @@ const INCREMENT_WITH_MAX: u8 = 9;
 const REDIS: u8 = 10;
 
 impl Operation {
-    /// Whether the coordinator must first ask a read quorum for the current value. This is so if
-    /// the operation has a bound, or if it removes something and the client has sent no context.
+    /// Whether the coordinator must first perform a quorum read. Bounded increments need one, as do
+    /// removals without a causal context.
     #[must_use]
     pub fn needs_read(&self, has_context: bool) -> bool {
         self.is_bounded() || (!has_context && self.removes())
     }
 
-    /// Whether the operation is rejected if a counter would be out of bounds.
+    /// Whether the operation contains a bounded increment.
     #[must_use]
     pub fn is_bounded(&self) -> bool {
         match self {
@@ -111,15 +113,15 @@ impl Operation {
         }
     }
 
-    /// Whether only one of several concurrent writes with this operation may succeed, or see its
-    /// effect. All nodes then send the write to the same replica.
+    /// Whether concurrent writes with this operation must be serialized, so that only one of them
+    /// succeeds or sees its effect. All nodes route such a write to the same replica.
     #[must_use]
     pub fn is_exclusive(&self) -> bool {
         self.is_bounded() || matches!(self, Operation::Redis(_))
     }
 
-    /// Whether the effect and the response do not depend on the value. Such an operation needs no
-    /// replica that is up to date.
+    /// Whether the effect and the response are independent of the current value, so that a stale
+    /// replica can execute the operation.
     #[must_use]
     pub fn is_blind(&self) -> bool {
         match self {
@@ -128,13 +130,13 @@ impl Operation {
         }
     }
 
-    /// The name of the only kind that has this operation, if it is a command.
+    /// Returns the name of the bucket kind that a command requires. `None` for other operations.
     #[must_use]
-    pub fn kind_of_command(&self) -> Option<&'static str> {
+    pub fn required_bucket_kind(&self) -> Option<&'static str> {
         matches!(self, Operation::Redis(_)).then_some("redis")
     }
 
-    /// The command that the operation runs, if it is one.
+    /// Returns the Redis command, if the operation is one.
     #[must_use]
     pub fn into_command(self) -> Option<KeyCommand> {
         match self {
@@ -143,8 +145,8 @@ impl Operation {
         }
     }
 
-    /// The generation of the bucket in which a client has watched the key, if the operation is the
-    /// condition of a `WATCH`.
+    /// If the operation is a `WATCH` condition, returns the bucket generation in which the client
+    /// watched the key.
     #[must_use]
     pub fn watched_generation(&self) -> Option<u32> {
         match self {
@@ -153,7 +155,7 @@ impl Operation {
         }
     }
 
-    /// Whether an encoded operation replaces a Redis value by one from a backup or an import.
+    /// Whether an encoded operation restores a Redis value from a backup or an import.
     #[must_use]
     pub fn is_restore(encoded: &Bytes) -> bool {
         matches!(Operation::decode(encoded), Ok(Operation::Redis(command)) if command.is_restore())
@@ -211,7 +213,7 @@ impl Operation {
         }
     }
 
-    /// Whether the operation adds to a counter.
+    /// Whether the operation increments a counter.
     #[must_use]
     pub fn counts(&self) -> bool {
         match self {
@@ -222,8 +224,7 @@ impl Operation {
         }
     }
 
-    /// Whether the operation sets the text of a register. Such a write stores the time, because the
-    /// last writer wins.
+    /// Whether the operation assigns a register, and therefore stores a last-writer-wins timestamp.
     #[must_use]
     pub fn assigns(&self) -> bool {
         match self {
@@ -248,8 +249,8 @@ impl Operation {
         }
     }
 
-    /// Whether the operation exists for values of this kind. The fields of a map are not checked.
-    pub(crate) fn is_for(&self, kind: Kind) -> bool {
+    /// Whether the operation is valid for values of this kind. Nested map fields are not checked.
+    pub(crate) fn applies_to(&self, kind: Kind) -> bool {
         match (kind, self) {
             (_, Operation::Delete)
             | (Kind::Counter, Operation::Increment(_) | Operation::BoundedIncrement { .. })
@@ -261,14 +262,14 @@ impl Operation {
         }
     }
 
-    /// The number of elements and fields that the operation names.
+    /// Returns the number of elements and fields in the operation, at all nesting levels.
     #[must_use]
     pub fn named(&self) -> usize {
         match self {
             Operation::Change { add, remove } => add.len() + remove.len(),
             Operation::Update { update, remove } => {
-                let within: usize = update.values().map(Operation::named).sum();
-                update.len() + remove.len() + within
+                let nested: usize = update.values().map(Operation::named).sum();
+                update.len() + remove.len() + nested
             }
             Operation::Redis(command) => command.arguments().len().max(1),
             _ => 0,
@@ -278,7 +279,7 @@ impl Operation {
     /// Encodes the operation.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encoded(FORMAT, |out| self.put(out))
+        encode_versioned(FORMAT, |out| self.put(out))
     }
 
     /// Decodes an operation.
@@ -286,11 +287,11 @@ impl Operation {
     /// # Errors
     /// If the bytes are not the output of [`Operation::encode`], if maps are nested more than
     /// [`DEPTH_MAX`] deep, or if the operation names more than [`NAMED_MAX`] elements and fields.
-    /// The numbers are checked before the elements are read, so that a rejection costs little.
+    /// Counts are checked before the elements are decoded, so a rejection is cheap.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut room = NAMED_MAX;
-        decoded(FORMAT, bytes, |reader| {
-            Operation::read(reader, 0, &mut room)
+        let mut remaining = NAMED_MAX;
+        decode_versioned(FORMAT, bytes, |reader| {
+            Operation::read(reader, 0, &mut remaining)
         })
     }
 
@@ -298,7 +299,7 @@ impl Operation {
         match self {
             Operation::Increment(by) => {
                 out.put_u8(INCREMENT);
-                put_signed(out, *by);
+                put_i64(out, *by);
             }
             Operation::BoundedIncrement { by, bound } => {
                 let (code, limit) = match bound {
@@ -306,8 +307,8 @@ impl Operation {
                     Bound::Max(max) => (INCREMENT_WITH_MAX, max),
                 };
                 out.put_u8(code);
-                put_signed(out, *by);
-                put_signed(out, *limit);
+                put_i64(out, *by);
+                put_i64(out, *limit);
             }
             Operation::Change { add, remove } => {
                 out.put_u8(CHANGE);
@@ -340,28 +341,32 @@ impl Operation {
         }
     }
 
-    /// `room` is how many more elements and fields the operation may name.
-    fn read(reader: &mut Reader<'_>, depth: usize, room: &mut usize) -> Result<Self, DecodeError> {
+    /// Decodes one operation. `remaining` is the unused part of [`NAMED_MAX`].
+    fn read(
+        reader: &mut Reader<'_>,
+        depth: usize,
+        remaining: &mut usize,
+    ) -> Result<Self, DecodeError> {
         Ok(match reader.byte()? {
-            INCREMENT => Operation::Increment(signed(reader)?),
+            INCREMENT => Operation::Increment(read_i64(reader)?),
             INCREMENT_WITH_MIN => Operation::BoundedIncrement {
-                by: signed(reader)?,
-                bound: Bound::Min(signed(reader)?),
+                by: read_i64(reader)?,
+                bound: Bound::Min(read_i64(reader)?),
             },
             INCREMENT_WITH_MAX => Operation::BoundedIncrement {
-                by: signed(reader)?,
-                bound: Bound::Max(signed(reader)?),
+                by: read_i64(reader)?,
+                bound: Bound::Max(read_i64(reader)?),
             },
             CHANGE => Operation::Change {
-                add: texts(reader, room)?,
-                remove: texts(reader, room)?,
+                add: read_texts(reader, remaining)?,
+                remove: read_texts(reader, remaining)?,
             },
             UPDATE => {
                 if depth > DEPTH_MAX {
                     return Err(DecodeError::NotCanonical("map nesting too deep"));
                 }
                 let mut update = BTreeMap::new();
-                for _ in 0..named(reader, 4, room)? {
+                for _ in 0..read_count(reader, 4, remaining)? {
                     let field = read_field(reader)?;
                     if update
                         .last_key_value()
@@ -369,39 +374,46 @@ impl Operation {
                     {
                         return Err(DecodeError::NotCanonical("fields out of order"));
                     }
-                    update.insert(field, Operation::read(reader, depth + 1, room)?);
+                    update.insert(field, Operation::read(reader, depth + 1, remaining)?);
                 }
-                let count = named(reader, 3, room)?;
-                let remove = (0..count).map(|_| read_field(reader));
-                let remove = remove.collect::<Result<_, _>>()?;
+                let count = read_count(reader, 3, remaining)?;
+                let remove = (0..count)
+                    .map(|_| read_field(reader))
+                    .collect::<Result<_, _>>()?;
                 Operation::Update { update, remove }
             }
-            ASSIGN => Operation::Assign(text(reader)?.to_owned()),
+            ASSIGN => Operation::Assign(read_text(reader)?.to_owned()),
             SET => Operation::Flag(true),
             CLEAR => Operation::Flag(false),
             DELETE => Operation::Delete,
-            REDIS if depth == 0 => {
-                Operation::Redis(KeyCommand::decode(rest(reader)?, *room).map_err(malformed)?)
-            }
+            REDIS if depth == 0 => Operation::Redis(
+                KeyCommand::decode(read_remaining(reader)?, *remaining)
+                    .map_err(convert_redis_error)?,
+            ),
             _ => return Err(DecodeError::NotCanonical("unknown operation type")),
         })
     }
 }
 
-/// Reads the number of elements or fields that follow, each of at least `each` bytes, and subtracts
-/// it from `room`.
-fn named(reader: &mut Reader<'_>, each: usize, room: &mut usize) -> Result<usize, DecodeError> {
-    let count = reader.count(each)?;
-    *room = room
+/// Reads the length of a list whose entries take at least `entry_bytes_min` bytes each, and deducts
+/// it from `remaining`.
+fn read_count(
+    reader: &mut Reader<'_>,
+    entry_bytes_min: usize,
+    remaining: &mut usize,
+) -> Result<usize, DecodeError> {
+    let count = reader.count(entry_bytes_min)?;
+    *remaining = remaining
         .checked_sub(count)
         .ok_or(DecodeError::NotCanonical(NAMES_TOO_MANY))?;
     Ok(count)
 }
 
-fn texts(reader: &mut Reader<'_>, room: &mut usize) -> Result<Vec<String>, DecodeError> {
-    let count = named(reader, 1, room)?;
-    let texts = (0..count).map(|_| Ok(text(reader)?.to_owned()));
-    texts.collect()
+fn read_texts(reader: &mut Reader<'_>, remaining: &mut usize) -> Result<Vec<String>, DecodeError> {
+    let count = read_count(reader, 1, remaining)?;
+    (0..count)
+        .map(|_| Ok(read_text(reader)?.to_owned()))
+        .collect()
 }
 
 pub(crate) fn put_field(out: &mut BytesMut, field: &Field) {
@@ -410,8 +422,8 @@ pub(crate) fn put_field(out: &mut BytesMut, field: &Field) {
 }
 
 pub(crate) fn read_field(reader: &mut Reader<'_>) -> Result<Field, DecodeError> {
-    let kind = Kind::of_code(reader.byte()?);
-    let kind = kind.ok_or(DecodeError::NotCanonical("unknown field kind"))?;
-    let name = text(reader)?;
+    let kind =
+        Kind::from_code(reader.byte()?).ok_or(DecodeError::NotCanonical("unknown field kind"))?;
+    let name = read_text(reader)?;
     Field::new(name, kind).map_err(|_| DecodeError::NotCanonical("field name empty or too long"))
 }

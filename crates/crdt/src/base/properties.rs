@@ -7,33 +7,32 @@ use crate::base::write::{Action, Write};
 pub struct KindProperties {
     /// The name of the kind, as users write it.
     pub name: &'static str,
-    /// Concurrent values stay as siblings. A put without a context then replaces only the values
-    /// that its coordinator has, so it matters whether that coordinator is up to date.
+    /// Concurrent values are kept as siblings. A put without a context replaces only the values on
+    /// its coordinator, so a stale coordinator affects the result.
     pub has_siblings: bool,
-    /// A value consists of items, and clients change some of them at a time.
+    /// A value is a collection of items that clients update individually.
     pub has_items: bool,
-    /// The clocks decide between writes. So every write stores the time. A delete and an expired
-    /// value also hide earlier writes that arrive later.
+    /// Timestamps resolve conflicts, so every write stores one. Deletes and expired values also
+    /// shadow older writes that arrive late.
     pub is_ordered_by_time: bool,
-    /// Changes are commands with replies, and a get may have commands that only read. A write gets
-    /// a [random number](crate::WriteContext::random).
+    /// Updates are commands with replies, and a get may carry read-only commands. Each write
+    /// receives a [random number](crate::WriteContext::random).
     pub has_commands: bool,
-    /// All writes go to the first replica of their region, and so do the reads before them. They
-    /// never wait for another region.
+    /// All writes, and the reads that precede them, are routed to the first replica in their
+    /// region. They never wait for another region.
     pub is_exclusive: bool,
-    /// A write may set any time as an expiry time, also one beyond the longest time to live.
+    /// A write may set any expiry time, even one beyond the maximum TTL.
     pub allows_any_expiry: bool,
     /// Replicas must confirm that a value has expired before one of them deletes its data. See
     /// `without_confirmed_data`.
     pub confirms_expiry: bool,
-    /// Its clients often rely on a server that evicts keys. So a node warns if many keys have no
-    /// expiry time.
+    /// Clients of this kind often rely on key eviction, so a node warns if many keys have no TTL.
     pub expects_eviction: bool,
 }
 
 impl KindProperties {
-    /// The properties of a kind that needs nothing special.
-    pub(crate) const fn plain(name: &'static str) -> Self {
+    /// Returns properties with all flags off.
+    pub(crate) const fn with_defaults(name: &'static str) -> Self {
         KindProperties {
             name,
             has_siblings: false,
@@ -47,21 +46,22 @@ impl KindProperties {
         }
     }
 
-    /// Whether every write needs the time of day, for its timestamp or for what it has to remember.
+    /// Whether every write needs the wall-clock time, for its timestamp or for metadata retention.
     #[must_use]
     pub fn needs_time(self) -> bool {
         self.has_items || self.is_ordered_by_time
     }
 
-    /// Whether a record may have parts that clients do not see, and that a node prunes.
+    /// Whether a record may contain hidden metadata that a node must prune.
     #[must_use]
     pub fn is_pruned(self) -> bool {
         !self.has_siblings
     }
 
-    /// Whether a node with a wrong clock rejects every write that comes to it as the first replica.
+    /// Whether a node with a skewed clock rejects all writes that are routed to it as the first
+    /// replica.
     #[must_use]
-    pub fn needs_clock_to_own(self) -> bool {
+    pub fn owner_needs_accurate_clock(self) -> bool {
         self.is_exclusive && self.is_ordered_by_time
     }
 
@@ -71,17 +71,16 @@ impl KindProperties {
         self.has_commands && matches!(action, Action::Change(_))
     }
 
-    /// Whether an action keeps values that the read before it has found. The vnode must then have
-    /// all of them, or be able to accept them.
+    /// Whether an action retains values that its pre-read returned. The vnode must then already
+    /// have all of them, or be able to accept them.
     #[must_use]
-    pub fn builds_on_read(self, action: &Action) -> bool {
+    pub fn retains_pre_read_values(self, action: &Action) -> bool {
         self.has_items || matches!(action, Action::Expire(_))
     }
 
-    /// Whether a write stores a time of day: an expiry time, or a timestamp that decides which
-    /// write wins.
+    /// Whether a write stores a wall-clock time: an expiry time or a last-writer-wins timestamp.
     #[must_use]
     pub fn stores_time(self, write: &Write) -> bool {
-        self.is_ordered_by_time || write.names_time()
+        self.is_ordered_by_time || write.has_time_field()
     }
 }

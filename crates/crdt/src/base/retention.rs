@@ -1,15 +1,13 @@
 //! Size limits for CRDT metadata, such as deferred removals and the delete markers of hash fields.
 //!
-//! This metadata only resolves conflicts with updates that may still arrive. Each write reads and
-//! rewrites all of it. So a write keeps only the newest entries that fit into a
-//! [`RetentionBudget`].
+//! This metadata only resolves conflicts with delayed updates. Because each write reads and
+//! rewrites all of it, a write keeps only the newest entries that fit into a [`RetentionBudget`].
 
-/// How long a removal is kept at least, in milliseconds: a day. This applies if a node
-/// that is not a replica, such as a fallback, may still send the removed item. If it sends the item
-/// after that time, the item is visible again.
+/// The minimum retention of a removal whose item may still arrive from a non-replica, such as a
+/// fallback: one day, in milliseconds. An item that arrives after that is resurrected.
 pub const DEFERRED_RETENTION_MS: u64 = 86_400_000;
 
-/// How many more hidden items of one sort a record may keep, and how many bytes of them.
+/// The remaining number and size of metadata items of one category that a record may keep.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionBudget {
     items: usize,
@@ -17,25 +15,26 @@ pub(crate) struct RetentionBudget {
 }
 
 impl RetentionBudget {
-    /// For the expiry times of values that have no items any more.
+    /// The budget for expiry times whose values have no items left.
     pub(crate) const EXPIRIES: RetentionBudget = RetentionBudget {
         items: 100,
         bytes: 0,
     };
 
-    /// For the removed fields of a Redis hash. Only their names count as bytes.
+    /// The budget for removed fields of a Redis hash. Only the field names count toward the size.
     pub(crate) const REMOVED_FIELDS: RetentionBudget = RetentionBudget {
         items: 100,
         bytes: 16 << 10,
     };
 
-    /// For the deferred removals of a counter, set or map. One of them may name thousands of items.
+    /// The budget for deferred removals in a counter, set or map. One removal may cover thousands
+    /// of items.
     pub(crate) const DEFERRED_REMOVALS: RetentionBudget = RetentionBudget {
         items: 1_000,
         bytes: 128 << 10,
     };
 
-    /// Takes the room for one item of this size. Returns whether the item fits.
+    /// Deducts one item of this size from the budget if it fits, and returns whether it did.
     pub(crate) fn take(&mut self, bytes: usize) -> bool {
         let fits = self.items > 0 && bytes <= self.bytes;
         if fits {

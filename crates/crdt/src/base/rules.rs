@@ -1,7 +1,7 @@
 //! The interface of a CRDT: its delta mutator, its query and its garbage collection.
 //!
-//! A node replicates all records alike, and calls the [`ValueSemantics`] of the bucket's type for
-//! the rest.
+//! Replication treats all records alike. For type-specific behaviour, a node calls the bucket's
+//! [`ValueSemantics`].
 
 use std::fmt::Debug;
 
@@ -17,9 +17,9 @@ use crate::base::properties::KindProperties;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Omission, Write, WriteContext, WriteError};
 
-/// How writes change the records of one kind, and what clients see of them.
+/// Defines how writes update the records of one value kind, and how clients read them.
 ///
-/// `now_ms` is the time of day, in milliseconds since the Unix epoch. With 0, nothing has expired.
+/// `now_ms` is the wall-clock time in milliseconds since the Unix epoch. Pass 0 to ignore expiry.
 /// A [`DecodeError`] means that the record does not belong to a bucket of this kind.
 pub trait ValueSemantics: Debug + Sync {
     /// The properties needed to route, validate and maintain values of this kind.
@@ -28,10 +28,10 @@ pub trait ValueSemantics: Debug + Sync {
     /// Whether values of this kind support an action.
     fn supports(&self, action: &Action) -> bool;
 
-    /// Computes the change that a write makes to a record.
+    /// Computes the delta of a write.
     ///
     /// # Panics
-    /// If the kind does not [support](Rules::supports) the action.
+    /// If the kind does not [support](ValueSemantics::supports) the action.
     fn change(
         &self,
         write: &Write,
@@ -53,49 +53,49 @@ pub trait ValueSemantics: Debug + Sync {
         self.show(record, now_ms)
     }
 
-    /// The dots of what clients see. Empty if the key has no value.
+    /// Returns the dots of the client-visible values or items. Empty if the key has no value.
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
 
-    /// The context of a response that shows everything in this record.
+    /// Returns the causal context for a response that contains the whole record.
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError>;
 
-    /// Whether a record shows any value.
+    /// Whether a record has a client-visible value.
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
         Ok(!self.shown_dots(record, now_ms)?.is_empty())
     }
 
-    /// Whether the value is still the one that a client's `context` names. The default is for whole
-    /// values: it ignores that a sibling was removed. A value of many items must compare them all.
+    /// Whether the value is unchanged since a client read `context`. The default suits opaque
+    /// values, and ignores removed siblings. Collections must compare all their items.
     fn is_unchanged(
         &self,
         record: &Record,
         context: &CausalContext,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        let shown = self.shown_dots(record, now_ms)?;
-        Ok(shown.iter().all(|dot| context.has(*dot)))
+        let visible = self.shown_dots(record, now_ms)?;
+        Ok(visible.iter().all(|dot| context.has(*dot)))
     }
 
-    /// Whether a new expiry time changes nothing, because the value keeps its present one. The
-    /// default is for whole values, each of which has its own expiry time.
+    /// Whether an expiry update is a no-op. The default suits opaque values, each of which has its
+    /// own expiry time.
     fn keeps_expiry(
         &self,
         record: &Record,
         new: ExpiryUpdate,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        let shown = self.shown_dots(record, now_ms)?;
-        let mut values = shown.iter().filter_map(|dot| record.find(*dot));
-        Ok(values.all(|value| new.keeps(value.expiry.at_ms())))
+        let visible = self.shown_dots(record, now_ms)?;
+        let mut values = visible.iter().filter_map(|dot| record.find(*dot));
+        Ok(values.all(|value| new.is_noop_for(value.expiry.at_ms())))
     }
 
-    /// Whether the operation with this id was counted before. Then its write is a retry.
+    /// Whether the operation with this id was already counted, which makes the write a retry.
     fn was_counted(&self, _record: &Record, _id: OpId, _now_ms: u64) -> Result<bool, DecodeError> {
         Ok(false)
     }
 
-    /// Runs commands that only read, if the kind [has commands](KindProperties::has_commands).
-    /// `bytes_max` is the limit of a value.
+    /// Runs read-only commands, if the kind [has commands](KindProperties::has_commands).
+    /// `bytes_max` is the value size limit.
     fn run_reads(
         &self,
         _record: &Record,
@@ -111,13 +111,13 @@ pub trait ValueSemantics: Debug + Sync {
         None
     }
 
-    /// The part of a record that may be pruned if all replicas have the same values. Empty if there
-    /// is none, or if the record is malformed.
+    /// Returns a delta that prunes the record, to be applied only if all replicas have the same
+    /// values. Empty if there is nothing to prune, or if the record is malformed.
     fn dispensable(&self, _record: &Record, _now_ms: u64) -> Record {
         Record::new()
     }
 
-    /// The digest of the live dots of an encoded record. `None` if it shows no value.
+    /// Returns the digest of an encoded record's live dots. `None` if it has no visible value.
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
         let hidden_ms = if self.properties().is_ordered_by_time {
             0
@@ -132,7 +132,7 @@ pub trait ValueSemantics: Debug + Sync {
 
 /// Derived behaviour that all kinds share.
 impl dyn ValueSemantics {
-    /// Leaves out what clients do not see any more, because it has expired.
+    /// Removes expired values from a record, because clients must not see them.
     pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
         if !self.properties().is_ordered_by_time {
             record.hide_expired(now_ms);
@@ -141,13 +141,13 @@ impl dyn ValueSemantics {
         }
     }
 
-    /// Whether a write whose read has returned this record has nothing to do. This is so for a
-    /// delete if there is no trace of the key, and for a new expiry time if the value keeps its
-    /// present one. `are_equal` says whether all replicas have returned the same.
+    /// Whether a write is a no-op, given the result of its pre-read. A delete is a no-op if the key
+    /// has no values or tombstones, and an expiry update if it would not change the expiry time.
+    /// `are_equal` is true if all replicas returned the same record.
     ///
-    /// If the read has found tombstones alone, a delete writes them again. One of them may be on a
-    /// single replica, while another replica still has the value.
-    pub fn has_nothing_to_do(
+    /// If the read found only tombstones, a delete writes them again, because a tombstone may exist
+    /// on a single replica while another still has the value.
+    pub fn is_noop_write(
         &self,
         write: &Write,
         read: &Record,
@@ -174,7 +174,7 @@ impl dyn ValueSemantics {
 pub struct RecordView {
     /// The value, or several concurrent ones.
     pub content: VisibleValue,
-    /// The context of the response: exactly what `content` shows (rule R8).
+    /// The causal context, which covers exactly `content` (rule R8).
     pub context: CausalContext,
 }
 
@@ -187,12 +187,12 @@ pub enum VisibleValue {
     Crdt(Value, CrdtExpiry),
 }
 
-/// A whole value.
+/// A value that the store does not interpret, and that a put replaces as a whole.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpaqueValue {
     /// The dot of the write that stored it.
     pub dot: Dot,
-    /// The value, as the client's write has encoded it.
+    /// The value, as encoded by the client's write.
     pub payload: Bytes,
     /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,

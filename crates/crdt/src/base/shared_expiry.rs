@@ -12,7 +12,7 @@ use crate::base::write::{NextDot, WriteContext};
 /// The stored expiry time of one value. Concurrent updates create siblings, and the greatest expiry
 /// time wins.
 pub(crate) struct SharedExpiry<'a> {
-    /// The name of the value, which each of its items repeats.
+    /// Identifies the value. Each of the value's items stores this name too.
     name: ExpiryTime,
     stored: Vec<&'a Sibling>,
 }
@@ -24,17 +24,20 @@ impl<'a> SharedExpiry<'a> {
     }
 
     fn greatest(&self) -> Option<&'a Sibling> {
-        let stored = self.stored.iter().copied();
-        stored.max_by_key(|sibling| sibling.expiry.time())
+        self.stored
+            .iter()
+            .copied()
+            .max_by_key(|sibling| sibling.expiry.time())
     }
 
-    /// The expiry time that counts. `None` if none is stored.
-    pub(crate) fn present(&self) -> Option<ExpiryTime> {
+    /// Returns the effective expiry time. `None` if none is stored.
+    pub(crate) fn current(&self) -> Option<ExpiryTime> {
         self.greatest().map(|sibling| sibling.expiry.time())
     }
 
-    /// The sibling that stores this expiry time. A replica changes the present sibling. A fallback
-    /// adds a new one, because the primaries may delete the present one before they get the hint.
+    /// Returns a sibling that stores the expiry time `new`. A primary updates the existing sibling.
+    /// A fallback adds a new one, because the primaries may delete the existing one before the hint
+    /// arrives.
     pub(crate) fn store(
         &self,
         new: ExpiryTime,
@@ -43,16 +46,16 @@ impl<'a> SharedExpiry<'a> {
     ) -> Sibling {
         let greatest = self.greatest();
         let since_ms = greatest.map_or(inputs.now_ms, |sibling| sibling.expiry.since_ms());
-        let changed = greatest.filter(|_| !inputs.is_fallback);
+        let updated = if inputs.is_fallback { None } else { greatest };
         Sibling {
-            range: changed.map_or_else(next_dot, |sibling| sibling.range),
+            range: updated.map_or_else(next_dot, |sibling| sibling.range),
             payload: Bytes::new(),
             expiry: Expiry::of_value(self.name, new, since_ms),
         }
     }
 
-    /// Removes the other siblings that the actor of this dot has stored.
-    pub(crate) fn remove_earlier(&self, dot: Dot, removed: &mut DotSet) {
+    /// Adds the other siblings that the actor of `dot` has stored to `removed`.
+    pub(crate) fn remove_superseded(&self, dot: Dot, removed: &mut DotSet) {
         for range in self.stored.iter().map(|sibling| sibling.range) {
             if range.dot.actor == dot.actor && range.dot != dot {
                 removed.insert_range(range);
@@ -61,16 +64,18 @@ impl<'a> SharedExpiry<'a> {
     }
 }
 
-/// Evicts the oldest of these expiry times without items if they exceed the record's retention
-/// budget. `began` returns a value's creation time.
-pub(crate) fn forget_oldest<T: Ord>(
+/// Evicts the oldest `unused` expiry times, which have no items, if they exceed the record's
+/// retention budget. `created_at` returns a value's creation time.
+pub(crate) fn evict_oldest_expiries<T: Ord>(
     mut unused: Vec<&Sibling>,
-    began: impl Fn(&Sibling) -> T,
+    created_at: impl Fn(&Sibling) -> T,
     removed: &mut DotSet,
 ) {
-    unused.sort_by_key(|sibling| Reverse(began(sibling)));
-    let mut room = RetentionBudget::EXPIRIES;
-    for sibling in unused.iter().filter(|_| !room.take(0)) {
-        removed.insert_range(sibling.range);
+    unused.sort_by_key(|sibling| Reverse(created_at(sibling)));
+    let mut budget = RetentionBudget::EXPIRIES;
+    for sibling in unused {
+        if !budget.take(0) {
+            removed.insert_range(sibling.range);
+        }
     }
 }

@@ -7,13 +7,12 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 /// times.
 pub const DRIFT_MAX_MS: u64 = 3_600_000;
 
-/// A hybrid logical clock (Kulkarni et al., 2014): a time of day, and a tick that orders writes of
-/// the same millisecond. Two writes may have the same timestamp. Then the one with the greater dot
-/// is the later one.
+/// A hybrid logical clock timestamp (Kulkarni et al., 2014): a wall-clock time, and a tick that
+/// orders writes within a millisecond. If two writes have the same timestamp, the greater dot wins.
 ///
-/// There is no clock state in the node: a new timestamp depends only on the current time and on the
-/// timestamps in the record. If the clock of a node jumps, this therefore affects only the values
-/// that the node writes meanwhile.
+/// The node keeps no clock state: a new timestamp depends only on the current time and the
+/// timestamps in the record. A clock jump therefore affects only the values written while the clock
+/// is wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Timestamp {
     /// Milliseconds since the Unix epoch.
@@ -23,13 +22,12 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// The timestamp of a write at the time `now_ms`, by a node that knows the timestamp `latest`.
-    /// It is later than `latest`, even if the clock is behind.
+    /// Returns the timestamp for a write at `now_ms` that follows `latest`. The result is later
+    /// than `latest` even if the local clock is behind.
     ///
-    /// There is one exception: `latest` is ahead of the clock by more than [`DRIFT_MAX_MS`],
-    /// because some clock had jumped. The new timestamp then uses the current time, which corrects
-    /// the value. It need not be later than `latest`, because the new write supersedes the old
-    /// value.
+    /// The exception is a `latest` that is more than [`DRIFT_MAX_MS`] ahead, after a clock jump.
+    /// The result then uses the current time, which repairs the value's timestamp. That is safe
+    /// because the new write supersedes the old value.
     #[must_use]
     pub fn after(latest: Timestamp, now_ms: u64) -> Self {
         if now_ms > latest.ms || latest.is_ahead(now_ms) {
@@ -67,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timestamp_follows_the_known_one_unless_that_is_far_ahead() {
+    fn timestamp_advances_unless_latest_exceeds_max_drift() {
         let known = Timestamp { ms: 100, tick: 2 };
         assert_eq!(Timestamp::after(known, 101), Timestamp { ms: 101, tick: 0 });
         assert_eq!(Timestamp::after(known, 100), Timestamp { ms: 100, tick: 3 });

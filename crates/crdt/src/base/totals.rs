@@ -1,8 +1,8 @@
 //! Counter shards, as in Cassandra's counters. Counters and Redis numbers consist of them.
 //!
-//! Each writing replica (actor) stores one running *total* of its own increments. Only this actor
-//! replaces it. Of two versions of a total, the later one therefore includes the other (rule R7).
-//! An actor begins a new total if its last one was lost or removed.
+//! Each writing replica (actor) stores a running *total* of its own increments. Only that actor
+//! replaces the total, so a later version always includes an earlier one (rule R7). An actor starts
+//! a new total if its previous one was lost or removed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,64 +10,65 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, BytesMut};
 use quorate_causal::{Actor, DecodeError, Dot, Reader, Sibling, put_varint};
 
-use crate::base::wire::{put_wide, wide};
+use crate::base::wire::{put_i128, read_i128};
 
 /// The size limit of all totals of one key.
 pub const TOTALS_BYTES_MAX: usize = 8 << 20;
 
-/// Returns the bytes that a total or another metadata item takes from its budget.
+/// Returns the size that a total or another metadata item counts toward its budget.
 pub(crate) fn metadata_bytes(item: &Sibling) -> usize {
-    /// For its dot and its expiry time.
+    /// The storage overhead of an item's dot and expiry time.
     const OVERHEAD_BYTES: usize = 32;
     item.payload.len() + OVERHEAD_BYTES
 }
 
-/// A total, as an item stores it. Its actor is that of the item's dot.
+/// One actor's running total, as stored in an item. The item's dot identifies the actor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ActorTotal {
-    /// The counter of the dot that began the total.
+    /// The dot counter of the total's first increment.
     pub(crate) began: u64,
     pub(crate) sum: i128,
 }
 
 impl ActorTotal {
-    /// A total that begins with this dot.
+    /// Creates an empty total whose first increment has this dot.
     pub(crate) fn new(dot: Dot) -> Self {
         let began = dot.counter;
         ActorTotal { began, sum: 0 }
     }
 
-    /// The next version of the total.
+    /// Returns the total after an increment.
     pub(crate) fn plus(self, by: i128) -> Self {
         let sum = self.sum.saturating_add(by);
         ActorTotal { sum, ..self }
     }
 
-    /// The dot that began the total, if it is stored under `dot`.
+    /// Returns the first dot of the total that is stored under `dot`. It identifies the total.
     pub(crate) fn first_dot(self, dot: Dot) -> Dot {
         let counter = self.began;
         Dot { counter, ..dot }
     }
 
-    /// The dot that began the total, and the sum up to `dot`, under which it is stored.
-    pub(crate) fn sum_at(self, dot: Dot) -> Result<(Dot, TotalVersion), DecodeError> {
+    /// Returns the total's first dot and its version, given the `dot` under which it is stored.
+    pub(crate) fn id_and_version(self, dot: Dot) -> Result<(Dot, TotalVersion), DecodeError> {
         if self.began == 0 || self.began > dot.counter {
             return Err(DecodeError::NotCanonical(
                 "invalid counter range: start exceeds end",
             ));
         }
-        let (through, sum) = (dot.counter, self.sum);
+        let through = dot.counter;
+        let sum = self.sum;
         Ok((self.first_dot(dot), TotalVersion { through, sum }))
     }
 
     pub(crate) fn put(self, out: &mut BytesMut) {
         put_varint(out, self.began);
-        put_wide(out, self.sum);
+        put_i128(out, self.sum);
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let began = reader.varint()?;
-        let sum = wide(reader)?;
+        let sum = read_i128(reader)?;
         Ok(ActorTotal { began, sum })
     }
 }
@@ -80,7 +81,7 @@ pub(crate) struct TotalVersion<T = i128> {
     pub(crate) sum: T,
 }
 
-/// The latest known versions of totals, by the dots that began them.
+/// The latest known version of each total, keyed by the total's first dot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct TotalVersions<T = i128>(BTreeMap<Dot, TotalVersion<T>>);
 
@@ -109,8 +110,8 @@ impl<T: Copy> TotalVersions<T> {
         self.0.remove(&began)
     }
 
-    /// Adds a version of a total, unless a later one is known.
-    pub(crate) fn note(&mut self, began: Dot, sum: TotalVersion<T>) {
+    /// Records a version of a total, unless a later one is known.
+    pub(crate) fn insert_if_newer(&mut self, began: Dot, sum: TotalVersion<T>) {
         let known = self.0.entry(began).or_insert(sum);
         if sum.through > known.through {
             *known = sum;
@@ -141,7 +142,7 @@ impl TotalVersions {
             for (began, TotalVersion { through, sum }) in sums {
                 put_varint(out, began);
                 put_varint(out, through - began);
-                put_wide(out, sum);
+                put_i128(out, sum);
             }
         }
     }
@@ -158,13 +159,15 @@ impl TotalVersions {
             }
             for _ in 0..count {
                 let counter = reader.varint()?;
-                let through = reader.varint()?.checked_add(counter);
-                let through = through.ok_or(DecodeError::NotCanonical("counter overflow"))?;
+                let through = reader
+                    .varint()?
+                    .checked_add(counter)
+                    .ok_or(DecodeError::NotCanonical("counter overflow"))?;
                 let began = Dot { actor, counter };
                 if counter == 0 || sums.last().is_some_and(|(last, _)| *last >= began) {
                     return Err(DecodeError::NotCanonical("counter entries out of order"));
                 }
-                let sum = wide(reader)?;
+                let sum = read_i128(reader)?;
                 sums.push((began, TotalVersion { through, sum }));
             }
         }

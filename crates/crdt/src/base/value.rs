@@ -8,34 +8,37 @@ use quorate_redis::RedisValue;
 
 use crate::base::field::{Field, Kind};
 use crate::base::operation::{DEPTH_MAX, put_field, read_field};
-use crate::base::wire::{decoded, encoded, malformed, put_text, put_wide, rest, text, wide};
+use crate::base::wire::{
+    convert_redis_error, decode_versioned, encode_versioned, put_i128, put_text, read_i128,
+    read_remaining, read_text,
+};
 
 /// The format version of [`Value::encode`].
 const FORMAT: u8 = 1;
 
-/// Stands for the value of a Redis client, in place of the code of a [`Kind`].
+/// The type tag of a Redis value, used in place of a [`Kind`] code.
 const REDIS: u8 = 6;
 
 /// The value of a CRDT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
-    /// The total of a counter, exact. Coordinators keep it within 64 bits, but concurrent
-    /// increments may exceed them.
+    /// The exact value of a counter. Coordinators keep it within 64 bits, but concurrent increments
+    /// may exceed that range.
     Counter(i128),
     /// The elements of a set, at least one.
     Set(BTreeSet<String>),
     /// The fields of a map, at least one.
     Map(BTreeMap<Field, Value>),
-    /// A flag that is set.
+    /// An enabled flag.
     Flag,
-    /// A register's text.
+    /// The string in a register.
     Register(String),
-    /// The value of a Redis client.
+    /// A Redis value.
     Redis(RedisValue),
 }
 
 impl Value {
-    /// The kind of the value. `None` for the value of a Redis client, which no map can contain.
+    /// Returns the value's kind. `None` for a Redis value, which cannot be a map field.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         Some(match self {
@@ -57,7 +60,7 @@ impl Value {
     /// Encodes the value, for the response to a client.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encoded(FORMAT, |out| {
+        encode_versioned(FORMAT, |out| {
             out.put_u8(self.kind().map_or(REDIS, Kind::code));
             self.put(out);
         })
@@ -68,13 +71,13 @@ impl Value {
     /// # Errors
     /// If the bytes are not the output of [`Value::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decoded(FORMAT, bytes, |reader| {
+        decode_versioned(FORMAT, bytes, |reader| {
             let code = reader.byte()?;
-            match Kind::of_code(code) {
+            match Kind::from_code(code) {
                 Some(kind) => Value::read(reader, kind, 0),
                 None if code == REDIS => {
-                    let value = RedisValue::decode(rest(reader)?);
-                    value.map(Value::Redis).map_err(malformed)
+                    let value = RedisValue::decode(read_remaining(reader)?);
+                    value.map(Value::Redis).map_err(convert_redis_error)
                 }
                 None => Err(DecodeError::NotCanonical("unknown value kind")),
             }
@@ -83,7 +86,7 @@ impl Value {
 
     fn put(&self, out: &mut BytesMut) {
         match self {
-            Value::Counter(total) => put_wide(out, *total),
+            Value::Counter(total) => put_i128(out, *total),
             Value::Set(elements) => {
                 put_varint(out, elements.len() as u64);
                 elements.iter().for_each(|element| put_text(out, element));
@@ -104,11 +107,11 @@ impl Value {
     fn read(reader: &mut Reader<'_>, kind: Kind, depth: usize) -> Result<Self, DecodeError> {
         const DISORDER: DecodeError = DecodeError::NotCanonical("elements or fields out of order");
         Ok(match kind {
-            Kind::Counter => Value::Counter(wide(reader)?),
+            Kind::Counter => Value::Counter(read_i128(reader)?),
             Kind::Set => {
                 let mut elements = BTreeSet::new();
                 for _ in 0..reader.count(1)? {
-                    let element = text(reader)?;
+                    let element = read_text(reader)?;
                     if elements
                         .last()
                         .is_some_and(|last: &String| last.as_str() >= element)
@@ -138,7 +141,7 @@ impl Value {
                 Value::Map(fields)
             }
             Kind::Flag => Value::Flag,
-            Kind::Register => Value::Register(text(reader)?.to_owned()),
+            Kind::Register => Value::Register(read_text(reader)?.to_owned()),
         })
     }
 }

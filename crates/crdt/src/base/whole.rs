@@ -12,27 +12,30 @@ pub(crate) fn supports(action: &Action) -> bool {
     !matches!(action, Action::Change(_))
 }
 
-/// The change that a new expiry time makes, and nothing else. Empty if there is no value, for
-/// example because it was deleted since the read.
+/// Computes the delta of a write that only updates the expiry time. The delta is empty if there is
+/// no value, for example because it was deleted after the read.
 pub(crate) fn expire(
     rules: &dyn ValueSemantics,
     expiry: ExpiryUpdate,
     inputs: WriteContext<'_>,
 ) -> Result<Change, WriteError> {
-    let mut all = inputs.read.clone();
-    all.merge(inputs.own);
-    let shown = rules.shown_dots(&all, inputs.now_ms)?;
-    if shown.is_empty() {
+    let mut merged = inputs.read.clone();
+    merged.merge(inputs.own);
+    let visible = rules.shown_dots(&merged, inputs.now_ms)?;
+    if visible.is_empty() {
         return Ok(Change::default());
     }
-    let live = shown.iter().filter_map(|dot| all.find(*dot));
-    let mut live: Vec<_> = live.cloned().collect();
+    let mut live: Vec<_> = visible
+        .iter()
+        .filter_map(|dot| merged.find(*dot))
+        .cloned()
+        .collect();
     for value in &mut live {
-        if !expiry.keeps(value.expiry.at_ms()) {
+        if !expiry.is_noop_for(value.expiry.at_ms()) {
             value.expiry.change(expiry.at_ms);
         }
     }
-    // The change contains the values too, because a replica may lack them. Then it also needs the
-    // tombstones of the values that they have replaced.
-    Ok(Record::from_parts(live, all.tombstones().clone()).into())
+    // Include the values, because a replica may lack them. Such a replica also needs the tombstones
+    // of the values that they replaced.
+    Ok(Record::from_parts(live, merged.tombstones().clone()).into())
 }

@@ -3,16 +3,16 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
 
-/// The version of a format, followed by what `put` writes.
-pub(crate) fn encoded(format: u8, put: impl FnOnce(&mut BytesMut)) -> Bytes {
+/// Encodes a format version byte, followed by the output of `put`.
+pub(crate) fn encode_versioned(format: u8, put: impl FnOnce(&mut BytesMut)) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(format);
     put(&mut out);
     out.freeze()
 }
 
-/// Decodes the output of [`encoded`]. `read` must take all bytes after the version.
-pub(crate) fn decoded<T>(
+/// Decodes the output of [`encode_versioned`]. `read` must consume all bytes after the version.
+pub(crate) fn decode_versioned<T>(
     format: u8,
     bytes: &[u8],
     read: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
@@ -31,7 +31,7 @@ pub(crate) fn decoded<T>(
 }
 
 /// Writes a signed number of up to 128 bits: zigzag, then LEB128.
-pub(crate) fn put_wide(out: &mut BytesMut, value: i128) {
+pub(crate) fn put_i128(out: &mut BytesMut, value: i128) {
     let mut rest = ((value << 1) ^ (value >> 127)) as u128;
     while rest >= 0x80 {
         out.put_u8(rest as u8 | 0x80);
@@ -40,7 +40,7 @@ pub(crate) fn put_wide(out: &mut BytesMut, value: i128) {
     out.put_u8(rest as u8);
 }
 
-pub(crate) fn wide(reader: &mut Reader<'_>) -> Result<i128, DecodeError> {
+pub(crate) fn read_i128(reader: &mut Reader<'_>) -> Result<i128, DecodeError> {
     let mut value = 0u128;
     for shift in (0..128).step_by(7) {
         let byte = reader.byte()?;
@@ -59,12 +59,12 @@ pub(crate) fn wide(reader: &mut Reader<'_>) -> Result<i128, DecodeError> {
     Err(DecodeError::NotCanonical("varint exceeds 128 bits"))
 }
 
-/// Writes a signed 64-bit number, as the same bytes that [`put_wide`] writes for it.
-pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
+/// Writes a signed 64-bit number, in the same encoding as [`put_i128`].
+pub(crate) fn put_i64(out: &mut BytesMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-pub(crate) fn signed(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
+pub(crate) fn read_i64(reader: &mut Reader<'_>) -> Result<i64, DecodeError> {
     let value = reader.varint()?;
     Ok((value >> 1) as i64 ^ -((value & 1) as i64))
 }
@@ -74,7 +74,7 @@ pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-pub(crate) fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
+pub(crate) fn read_text<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
     let len = reader.varint()?;
     as_text(reader.bytes(len)?)
 }
@@ -83,13 +83,13 @@ pub(crate) fn as_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     std::str::from_utf8(bytes).map_err(|_| DecodeError::NotCanonical("invalid UTF-8"))
 }
 
-/// Takes a copy of all bytes that are left.
-pub(crate) fn rest(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
+/// Consumes and copies all remaining bytes.
+pub(crate) fn read_remaining(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     let rest = reader.bytes(reader.remaining() as u64)?;
     Ok(Bytes::copy_from_slice(rest))
 }
 
-pub(crate) fn malformed(error: quorate_redis::DecodeError) -> DecodeError {
+pub(crate) fn convert_redis_error(error: quorate_redis::DecodeError) -> DecodeError {
     DecodeError::NotCanonical(error.0)
 }
 
@@ -112,19 +112,19 @@ mod tests {
             i64::MIN.into(),
         ] {
             let mut out = BytesMut::new();
-            put_wide(&mut out, value);
+            put_i128(&mut out, value);
             let mut reader = Reader::new(&out);
-            assert_eq!(wide(&mut reader), Ok(value));
+            assert_eq!(read_i128(&mut reader), Ok(value));
             assert!(reader.is_empty());
             if let Ok(narrow) = i64::try_from(value) {
-                assert_eq!(signed(&mut Reader::new(&out)), Ok(narrow));
+                assert_eq!(read_i64(&mut Reader::new(&out)), Ok(narrow));
                 let mut same = BytesMut::new();
-                put_signed(&mut same, narrow);
+                put_i64(&mut same, narrow);
                 assert_eq!(same, out);
             }
         }
         let too_wide = [[0xff; 18].as_slice(), &[4]].concat();
-        assert!(wide(&mut Reader::new(&too_wide)).is_err());
-        assert!(wide(&mut Reader::new(&[0x80, 0])).is_err());
+        assert!(read_i128(&mut Reader::new(&too_wide)).is_err());
+        assert!(read_i128(&mut Reader::new(&[0x80, 0])).is_err());
     }
 }

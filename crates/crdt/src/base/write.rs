@@ -1,7 +1,7 @@
 //! The inputs and outputs of delta mutators: a client's write, and the delta that it produces.
 //!
-//! A delta ([`Change`]) is a record too: it has new values, and tombstones for the values that they
-//! replace. One replica computes it. All replicas merge it, without regard to the data type.
+//! A delta ([`Change`]) is itself a record, with the new values and tombstones for the values that
+//! they replace. One replica computes it, and all replicas merge it regardless of the data type.
 
 use std::borrow::Cow;
 
@@ -31,7 +31,7 @@ pub struct Write {
 /// The action of a [`Write`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Replaces a whole value. Several new values become siblings.
+    /// Replaces an opaque value. Multiple new values become siblings.
     Put(Vec<NewValue>),
     /// Removes the value.
     Delete,
@@ -41,39 +41,40 @@ pub enum Action {
     Expire(ExpiryUpdate),
 }
 
-/// A whole value that has no dot yet.
+/// An opaque value that has not been assigned a dot yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NewValue {
-    /// The value, as the caller has encoded it.
+    /// The value, as encoded by the caller.
     pub payload: Bytes,
-    /// When it expires.
+    /// The value's expiry time.
     pub expiry: ExpiryUpdate,
 }
 
-/// Operations on a counter, set or map. They are carried out together.
+/// Operations on a counter, set or map that are applied together.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OperationBatch {
     /// The operations to apply. They must not conflict.
     pub operations: Vec<Operation>,
-    /// The id by which a retry is recognised. Only counters need it. Any other operation has the
-    /// same effect when it is done twice, unless another client reversed it in between.
+    /// The idempotency key. Only counters need one: other operations are idempotent, unless another
+    /// client reverts them between two attempts.
     pub id: Option<OpId>,
-    /// Whether this is a retry, so that the operations may have been done before.
+    /// Whether this is a retry, so the operations may already have been applied.
     pub retry: bool,
-    /// The new expiry time of the whole value, if it is to change.
+    /// The new expiry time of the whole value, if any.
     pub expiry: Option<ExpiryUpdate>,
 }
 
 /// The replicas with which the writing vnode is in sync. Any other replica may hold an unknown
-/// duplicate of an operation, which counts twice if the id of the original is gone.
+/// duplicate of an operation, which would count twice once the original's id is dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncState {
-    /// It is cut off, or may have missed writes. It keeps expired ids up to their budget.
+    /// The vnode is partitioned or may have missed writes. It keeps expired ids up to their budget.
     Behind,
-    /// A majority of its region. It drops the expired ids of the totals that it increments.
+    /// In sync with a majority of its region. The vnode drops the expired ids of the totals that it
+    /// increments.
     Majority,
-    /// All replicas. It also drops the expired ids of other totals of the same counters, and
-    /// those of removed counters.
+    /// In sync with all replicas. The vnode also drops the expired ids of other totals of the same
+    /// counters, and those of removed counters.
     All,
 }
 
@@ -82,39 +83,39 @@ pub enum SyncState {
 pub struct WriteContext<'a> {
     /// The record of the vnode that creates the dots.
     pub own: &'a Record,
-    /// The merged records of a read quorum, if it was asked first. Otherwise empty.
+    /// The merged result of the pre-read. Empty if there was none.
     pub read: &'a Record,
-    /// Whether the change of a CRDT must include the removals that a pre-read has found, because
-    /// the response to the client is based on them.
+    /// Whether the delta must include the removals that the pre-read found, because the client's
+    /// response depends on them.
     pub must_carry_read: bool,
-    /// Whether the write had a condition, which is true for these records.
+    /// Whether the write is conditional. The condition has already been checked against these
+    /// records.
     pub is_conditional: bool,
     /// Every dot that this vnode has ever seen, on any key, including adopted dots. Empty on a
     /// fallback.
     pub clock: &'a dyn DotView,
-    /// Whether the vnode belongs to a fallback. The primaries may delete a value and its expiry
-    /// time before they get the hint. So a fallback adds a new expiry time, and does not change an
-    /// old one.
+    /// Whether the vnode is on a fallback. A fallback adds a new expiry time instead of updating
+    /// the existing one, which the primaries may delete before the hint arrives.
     pub is_fallback: bool,
-    /// Whether a Redis `DEL` stores its delete marker even if the key has no value here. Another
-    /// region may have an earlier value that is still on its way.
+    /// Whether a Redis `DEL` stores its delete marker even if the key has no local value. An older
+    /// value from another region may still be in flight.
     pub marks_absent: bool,
     /// Decides which expired operation ids the write may drop.
     pub sync_state: SyncState,
-    /// The time of day, in milliseconds since the Unix epoch.
+    /// The wall-clock time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// A random number, for kinds that have commands. It distinguishes what several nodes begin in
-    /// the same millisecond.
+    /// A random number for kinds that have commands. It distinguishes values that different nodes
+    /// create in the same millisecond.
     pub random: u16,
     /// The lower bound of a new timestamp, in milliseconds since the Unix epoch, so that the
     /// timestamp is later than everything the client has seen. 0 for no bound.
     pub not_before_ms: u64,
-    /// The limits for the value.
+    /// The size limits of the value.
     pub limits: Limits,
 }
 
 impl<'a> WriteContext<'a> {
-    /// The record of the vnode, merged with what the read has found.
+    /// Returns the vnode's record merged with the result of the pre-read.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);
         if !self.read.is_empty() && self.read != self.own {
@@ -123,11 +124,11 @@ impl<'a> WriteContext<'a> {
         all
     }
 
-    /// A change, together with everything that is known. A replica that learns that an item was
-    /// replaced must also get the new item.
-    pub(crate) fn with_all(self, change: &Record) -> Record {
-        // The replicas that have deleted an expired value would first have to check whether it is
-        // gone, and store nothing of this record until then.
+    /// Merges a delta with the vnode's record and the pre-read result. A replica that receives an
+    /// item's tombstone must also receive the item that replaced it.
+    pub(crate) fn merge_with_known(self, change: &Record) -> Record {
+        // Omit the expired values of the read. A replica that has already deleted such a value
+        // would have to run a missing-value check before it could store any part of this record.
         let mut all = self.read.clone();
         all.hide_expired(self.now_ms);
         all.merge(self.own);
@@ -143,8 +144,8 @@ pub struct Limits {
     pub siblings_max: usize,
     /// See [`Limits::siblings_max`].
     pub siblings_bytes_max: usize,
-    /// Maximum number of elements and fields that clients see in a collection. Some operations,
-    /// such as a removal, visit all of them.
+    /// Maximum number of visible elements and fields in a collection. Some operations, such as
+    /// removals, scan all of them.
     pub items_max: usize,
     /// Maximum size of these items and their field paths, in bytes.
     pub bytes_max: usize,
@@ -153,11 +154,11 @@ pub struct Limits {
     pub totals_bytes_max: usize,
     /// The size of all unexpired operation ids above which new ones are rejected, in bytes.
     pub id_bytes_max: usize,
-    /// The number of operation ids in a full chunk, at least 1. Larger chunks make an increment
-    /// send more bytes, and smaller ones make it visit more items.
+    /// The number of operation ids in a full chunk, at least 1. Larger chunks increase the bytes
+    /// that an increment sends, and smaller ones the items that it scans.
     pub chunk_ids_max: usize,
-    /// Maximum size of a whole value in bytes. It limits the values of Redis clients in place of
-    /// `bytes_max`, because their strings may be as large as a whole value.
+    /// Maximum size of an opaque value in bytes. It also applies to Redis values instead of
+    /// `bytes_max`, because a Redis string may be as large as an opaque value.
     pub value_bytes_max: usize,
     /// Minimum time until a tombstone is purged, in milliseconds. It limits the age of a `WATCH`.
     pub tombstones_kept_ms: u64,
@@ -184,8 +185,8 @@ impl Limits {
 }
 
 impl Default for Limits {
-    /// 10,000 items, and 1 MiB for all of them together. At this size, adding an element takes some
-    /// milliseconds. There is no limit for siblings.
+    /// 10,000 items and 1 MiB in total. At that size, adding an element takes a few milliseconds.
+    /// Siblings are unlimited.
     fn default() -> Self {
         Limits {
             siblings_max: usize::MAX,
@@ -202,14 +203,14 @@ impl Default for Limits {
     }
 }
 
-/// The change that a write makes.
+/// The result of a write: its delta, and the replies to its commands.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Change {
-    /// The record that all replicas merge.
+    /// The delta that all replicas merge.
     pub record: Record,
     /// The items that the caller has [trimmed](crate::ValueSemantics::trim) from `record`.
     pub omission: Omission,
-    /// The values that the write replaces although its client did not name them.
+    /// The values that the write replaces although the client's context did not cover them.
     pub overwritten: Vec<Dot>,
     /// The replies to the Redis commands of the write, if it has any.
     pub replies: Vec<Reply>,
@@ -237,7 +238,7 @@ pub struct Omission {
 }
 
 impl Omission {
-    /// Adds the items to the trimmed delta again, except those that the receiver has `present`.
+    /// Restores the omitted items to a trimmed delta, except those `present` on the receiver.
     pub fn restore(&self, delta: &mut Record, present: &DotSet) {
         let missing = self
             .items
@@ -256,10 +257,10 @@ pub type NextDot<'a> = &'a mut dyn FnMut() -> DotRange;
 /// Why a write was rejected. Nothing was changed, and no dot was created.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum WriteError {
-    /// The operation is for values of another kind.
+    /// The operation does not match the value's type.
     #[error("type mismatch: {0} has type {1}")]
     Kind(String, Kind),
-    /// The name of a field is invalid: it has no kind, or is too long.
+    /// A field name lacks a type suffix, or is too long.
     #[error(transparent)]
     Field(#[from] FieldError),
     /// The write both adds and removes the same element or field.
@@ -274,13 +275,13 @@ pub enum WriteError {
         /// The limit in bytes.
         limit: usize,
     },
-    /// A put has several values, or none, and the last writer wins in this bucket.
+    /// A put to a last-writer-wins bucket does not have exactly one value.
     #[error("invalid value count: an lww key takes exactly one value, got {0}")]
     NotOneValue(usize),
     /// The key would have more than [`Limits::siblings_max`] siblings.
     #[error("too many siblings: {count} (limit {limit})")]
     TooManySiblings {
-        /// The number of siblings that it would have.
+        /// The resulting number of siblings.
         count: usize,
         /// The limit.
         limit: usize,
@@ -288,7 +289,7 @@ pub enum WriteError {
     /// The siblings would have more than [`Limits::siblings_bytes_max`] bytes.
     #[error("siblings too large: {size} bytes in total (limit {limit})")]
     SiblingsTooLarge {
-        /// The total size that they would have, in bytes.
+        /// The resulting total size, in bytes.
         size: usize,
         /// The limit.
         limit: usize,
@@ -296,7 +297,7 @@ pub enum WriteError {
     /// The value would have more than [`Limits::items_max`] items.
     #[error("value too large: {count} items (limit {limit}); split it across several keys")]
     TooMany {
-        /// The number of items that it would have.
+        /// The resulting number of items.
         count: usize,
         /// The limit.
         limit: usize,
@@ -304,7 +305,7 @@ pub enum WriteError {
     /// The value would have more than [`Limits::bytes_max`] bytes.
     #[error("value too large: {size} bytes (limit {limit}); split it across several keys")]
     TooLarge {
-        /// The size that it would have, in bytes.
+        /// The resulting size, in bytes.
         size: usize,
         /// The limit.
         limit: usize,
@@ -315,7 +316,7 @@ pub enum WriteError {
          fewer operations"
     )]
     TooManyIds {
-        /// Their size in bytes.
+        /// The size of the ids, in bytes.
         size: usize,
         /// The limit.
         limit: usize,
@@ -323,7 +324,7 @@ pub enum WriteError {
     /// The per-actor totals exceed [`Limits::totals_bytes_max`].
     #[error("too much counter metadata: {size} bytes (limit {limit}); compact the key")]
     TooManyTotals {
-        /// Their size in bytes.
+        /// The size of the totals, in bytes.
         size: usize,
         /// The limit.
         limit: usize,
@@ -334,15 +335,18 @@ pub enum WriteError {
         /// The current total.
         total: i128,
     },
-    /// The counter would be out of the bound that the operation names.
-    #[error("counter out of bounds: current value is {total}, result would be {}", beyond(*.bound))]
+    /// A bounded increment would violate its bound.
+    #[error(
+        "counter out of bounds: current value is {total}, result would be {}",
+        describe_violation(*.bound)
+    )]
     OutOfBounds {
         /// The current total.
         total: i128,
         /// The bound.
         bound: Bound,
     },
-    /// The operation may have been counted already, too long ago to be remembered.
+    /// The operation id is older than the retry window, so a duplicate could go undetected.
     #[error(
         "op_id expired: client timestamp is {age_s} s old (retry window {} s); read the value \
          to check whether the operation was applied",
@@ -352,7 +356,7 @@ pub enum WriteError {
         /// The age of the id in seconds.
         age_s: u64,
     },
-    /// A command of a write with a condition has failed, or a transaction has exceeded a limit.
+    /// A command in a conditional write failed, or a transaction exceeded a limit.
     #[error("{0}")]
     Command(quorate_redis::Error),
     /// The key may have been written since a `WATCH` read its version.
@@ -363,7 +367,7 @@ pub enum WriteError {
     Corrupt(#[from] DecodeError),
 }
 
-fn beyond(bound: Bound) -> String {
+fn describe_violation(bound: Bound) -> String {
     match bound {
         Bound::Min(min) => format!("less than {min}"),
         Bound::Max(max) => format!("more than {max}"),
@@ -371,18 +375,18 @@ fn beyond(bound: Bound) -> String {
 }
 
 impl Write {
-    /// Whether the coordinator must first ask a read quorum for the present value.
+    /// Whether the coordinator must first perform a quorum read.
     #[must_use]
     pub fn needs_read(&self) -> bool {
         match &self.action {
-            Action::Put(values) => values.iter().any(|new| new.expiry.needs_present()),
-            // A client that has seen nothing deletes nothing, and the read shows whether there is
-            // anything to do.
+            Action::Put(values) => values.iter().any(|new| new.expiry.needs_current_expiry()),
+            // An empty context deletes nothing, so the read determines whether the delete is a
+            // no-op.
             Action::Delete => self.context.as_ref().is_none_or(CausalContext::is_empty),
-            Action::Change(change) => {
-                let mut operations = change.operations.iter();
-                operations.any(|operation| operation.needs_read(self.context.is_some()))
-            }
+            Action::Change(change) => change
+                .operations
+                .iter()
+                .any(|operation| operation.needs_read(self.context.is_some())),
             Action::Expire(_) => true,
         }
     }
@@ -396,26 +400,29 @@ impl Write {
         operations.iter().any(Operation::is_bounded) && !operations.iter().any(Operation::removes)
     }
 
-    /// Whether the write has the wrong effect if its coordinator does not know the present value.
-    /// Puts, increments and additions have not, because they merge with the value later.
-    /// `is_present` says that the key is known to have a value, or a part of one.
+    /// Whether the write is only correct if its coordinator knows the current value. Puts,
+    /// increments and additions are not affected, because they merge with the value later.
+    /// `is_present` is true if the key is known to have at least part of a value.
     #[must_use]
     pub fn needs_value(&self, is_present: bool) -> bool {
         match &self.action {
             Action::Put(_) => false,
             Action::Delete => self.context.is_none(),
             Action::Change(change) => {
-                let commands = change.operations.iter().filter_map(|one| match one {
-                    Operation::Redis(command) => Some(command),
-                    _ => None,
-                });
+                let commands = change
+                    .operations
+                    .iter()
+                    .filter_map(|operation| match operation {
+                        Operation::Redis(command) => Some(command),
+                        _ => None,
+                    });
                 self.needs_read() || KeyCommand::any_needs_value(commands, is_present)
             }
             Action::Expire(_) => true,
         }
     }
 
-    /// The id by which a retry of the write is recognised.
+    /// Returns the write's idempotency key, if any.
     #[must_use]
     pub fn id(&self) -> Option<OpId> {
         match &self.action {
@@ -424,8 +431,8 @@ impl Write {
         }
     }
 
-    /// Whether the write sets an expiry time, or assigns a text that gets a timestamp.
-    pub(crate) fn names_time(&self) -> bool {
+    /// Whether the write sets an expiry time or assigns a timestamped register.
+    pub(crate) fn has_time_field(&self) -> bool {
         match &self.action {
             Action::Put(values) => values.iter().any(|new| new.expiry.at_ms.is_some()),
             Action::Delete => false,
@@ -457,17 +464,19 @@ impl Write {
         }
     }
 
-    /// Whether the write has only commands that read.
+    /// Whether the write consists only of read-only commands.
     #[must_use]
     pub fn only_reads(&self) -> bool {
-        let reads = |one: &Operation| matches!(one, Operation::Redis(it) if it.only_reads());
         let Action::Change(OperationBatch { operations, .. }) = &self.action else {
             return false;
         };
-        !operations.is_empty() && operations.iter().all(reads)
+        !operations.is_empty()
+            && operations.iter().all(
+                |operation| matches!(operation, Operation::Redis(command) if command.only_reads()),
+            )
     }
 
-    /// Whether the write adds to a counter.
+    /// Whether the write increments a counter.
     #[must_use]
     pub fn counts(&self) -> bool {
         match &self.action {

@@ -1,14 +1,12 @@
 //! The entry point of the delta mutator, for values with and without a TTL.
 
-use quorate_causal::Record;
-
 use crate::base::context::CausalContext;
 use crate::base::field::Kind;
 use crate::base::write::{Change, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
 use crate::datatypes::expiry;
 
-/// The change that operations on a counter, set or map make.
+/// Computes the delta of operations on a counter, set or map.
 pub(super) fn apply(
     kind: Kind,
     operations: &OperationBatch,
@@ -26,11 +24,11 @@ pub(super) fn apply(
     if !inputs.must_carry_read {
         return Ok(change.into());
     }
-    // The response to the client is based on the removals that the read found. So the replicas that
-    // acknowledge this write must know these removals.
-    let has_removals = |record: &Record| !record.tombstones().is_empty();
-    Ok(if has_removals(inputs.read) || has_removals(inputs.own) {
-        inputs.with_all(&change).into()
+    // The client's response depends on the removals that the read found, so the replicas that
+    // acknowledge this write must store them too.
+    let has_removals = !inputs.read.tombstones().is_empty() || !inputs.own.tombstones().is_empty();
+    Ok(if has_removals {
+        inputs.merge_with_known(&change).into()
     } else {
         change.into()
     })

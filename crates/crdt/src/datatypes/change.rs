@@ -25,9 +25,8 @@ use crate::datatypes::view::View;
 /// other, in milliseconds: an hour.
 const JOINED_MS: u64 = 3_600_000;
 
-/// A deferred removal with this many bytes besides its targets is not merged with further ones.
-/// Otherwise the removal of a counter that is reset again and again would never expire, and each
-/// reset would resend more.
+/// A deferred removal of this size, excluding its targets, is not merged with later ones. Otherwise
+/// the removal of a repeatedly reset counter would never expire, and would grow with each reset.
 const JOINED_BYTES_MAX: usize = 256;
 
 /// The limit for the field paths of one removal, in bytes. A deferred removal repeats the path for
@@ -35,15 +34,18 @@ const JOINED_BYTES_MAX: usize = 256;
 const REMOVED_PATH_BYTES_MAX: usize = 4 << 20;
 
 impl<'a> WriteContext<'a> {
-    /// The live values of both records.
-    fn shown(self) -> impl Iterator<Item = &'a Sibling> {
-        let others = self.read.live().iter();
-        let others = others.filter(move |s| self.own.find(s.range.dot).is_none());
+    /// Returns the live values of the local record and the pre-read result, without duplicates.
+    fn live_values(self) -> impl Iterator<Item = &'a Sibling> {
+        let others = self
+            .read
+            .live()
+            .iter()
+            .filter(move |s| self.own.find(s.range.dot).is_none());
         self.own.live().iter().chain(others)
     }
 
-    /// For a dot that is not live here: whether this vnode has seen it, or knows that it is
-    /// removed.
+    /// Whether this vnode has seen a dot or has a tombstone for it. The dot must not be live
+    /// locally.
     fn has_seen(self, dot: Dot) -> bool {
         let records = [self.own, self.read];
         self.clock.contains(dot) || records.iter().any(|r| r.tombstones().contains(dot))
@@ -56,8 +58,8 @@ impl<'a> WriteContext<'a> {
         self.clock.uncovered(&rest).is_empty()
     }
 
-    /// Whether a client has seen items that have not arrived here yet.
-    fn lacks_some(self, context: &CausalContext) -> bool {
+    /// Whether the client's context covers items that have not reached this vnode yet.
+    fn is_missing_observed_items(self, context: &CausalContext) -> bool {
         let mut totals = context.sums.iter().map(|(began, sum)| Dot {
             counter: sum.through,
             ..began
@@ -66,11 +68,11 @@ impl<'a> WriteContext<'a> {
     }
 }
 
-/// Computes the change that the operations make to a value.
+/// Computes the delta of the operations.
 ///
-/// If the operations were already executed, the change is the whole record of the key. It contains
-/// nothing new for this vnode, but other replicas may still lack the operations. So the coordinator
-/// sends the record to them, and a retry is acknowledged by the same quorum as any other write.
+/// If the operations were already applied, the delta is the key's whole record. It is a no-op for
+/// this vnode, but other replicas may still lack the operations. Replicating it lets a retry be
+/// acknowledged by the same quorum as any other write.
 pub(crate) fn change_items(
     kind: Kind,
     operations: &OperationBatch,
@@ -80,25 +82,27 @@ pub(crate) fn change_items(
     next_dot: NextDot<'_>,
 ) -> Result<Record, WriteError> {
     let now_ms = inputs.now_ms;
-    let all = inputs.merged();
-    let view = View::of(&all)?;
+    let merged = inputs.merged();
+    let view = View::decode(&merged)?;
     if let Some(id) = operations.id {
         if was_counted(&view, id) {
-            return Ok(all.as_ref().clone());
+            return Ok(merged.as_ref().clone());
         }
-        let age_ms = id.made_ms().and_then(|made| now_ms.checked_sub(made));
+        let age_ms = id
+            .made_ms()
+            .and_then(|created_ms| now_ms.checked_sub(created_ms));
         if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > RETRY_MS) {
             let age_s = age_ms / 1000;
             return Err(WriteError::TooOld { age_s });
         }
     }
-    let mut plan = ChangePlan::of(kind, operations)?;
+    let mut plan = ChangePlan::build(kind, operations)?;
     let mut removed = DotSet::new();
-    plan.replace(&view, &mut removed);
-    let deferred = plan.remove(inputs, &view, context, &mut removed)?;
+    plan.remove_superseded(&view, &mut removed);
+    let deferred = plan.remove_observed(inputs, &view, context, &mut removed)?;
     if let Some(deferred) = &deferred {
-        removed.join(&oldest_removals(&all, &view, deferred, |context| {
-            inputs.lacks_some(context)
+        removed.join(&oldest_removals(&merged, &view, deferred, |context| {
+            inputs.is_missing_observed_items(context)
         })?);
         // No later increment would prune the ids of a removed counter.
         if inputs.sync_state == SyncState::All {
@@ -107,9 +111,9 @@ pub(crate) fn change_items(
     }
     plan.check(&view, &removed, limits)?;
     if operations.id.is_some() && !plan.counts.is_empty() {
-        let has_room = evict_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
-        // Only pruning frees the chunks that a few retried ids keep.
-        if !has_room && inputs.sync_state == SyncState::Behind {
+        let ids_fit = evict_ids(&view, limits.id_bytes_max, now_ms, &mut removed)?;
+        // Force pruning, which is the only way to free chunks that are pinned by a few retried ids.
+        if !ids_fit && inputs.sync_state == SyncState::Behind {
             inputs.sync_state = SyncState::Majority;
         }
     }
@@ -145,8 +149,8 @@ pub(crate) fn change_items(
     Ok(delta)
 }
 
-/// The totals and id chunks that accompany a removal. A replica that learns of the removal of a
-/// total also needs its ids. Otherwise it would show another actor's copy of a removed operation.
+/// Returns the totals and id chunks to replicate with a removal. A replica that receives a total's
+/// removal also needs its ids, or it would count another actor's duplicate of a removed operation.
 fn counter_items_of(removal: &DeferredRemoval, view: &View<'_>, removed: &DotSet) -> Vec<Sibling> {
     let mut items = Vec::new();
     for (place, counter) in &view.counters {
@@ -181,7 +185,7 @@ pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
 /// The payload prefixes of the items that the operations replace or increment. `None` if the
 /// operations are invalid, or remove anything.
 pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Option<Vec<Bytes>> {
-    let plan = ChangePlan::of(kind, operations)
+    let plan = ChangePlan::build(kind, operations)
         .ok()
         .filter(|plan| plan.removed.is_empty())?;
     let counters = plan
@@ -191,7 +195,7 @@ pub(crate) fn updated_prefixes(kind: Kind, operations: &OperationBatch) -> Optio
     Some(normalized(counters.chain(plan.replaced).collect()))
 }
 
-/// The parts of the operations before any dot is created.
+/// The planned effects of a batch of operations, computed before any dot is created.
 #[derive(Default)]
 struct ChangePlan<'o> {
     /// New elements and flags.
@@ -207,10 +211,10 @@ struct ChangePlan<'o> {
 }
 
 impl<'o> ChangePlan<'o> {
-    fn of(kind: Kind, operations: &'o OperationBatch) -> Result<Self, WriteError> {
+    fn build(kind: Kind, operations: &'o OperationBatch) -> Result<Self, WriteError> {
         let mut plan = ChangePlan::default();
         for operation in &operations.operations {
-            plan.take(operation, kind, &ItemPath::root(), 0)?;
+            plan.add_operation(operation, kind, &ItemPath::root(), 0)?;
         }
         if operations.operations.len() > 1 {
             plan.combine()?;
@@ -218,7 +222,7 @@ impl<'o> ChangePlan<'o> {
         Ok(plan)
     }
 
-    fn take(
+    fn add_operation(
         &mut self,
         operation: &'o Operation,
         kind: Kind,
@@ -240,8 +244,8 @@ impl<'o> ChangePlan<'o> {
             }
             (Operation::Change { add, remove }, Kind::Set) => {
                 let added: BTreeSet<&String> = add.iter().collect();
-                if let Some(both) = remove.iter().find(|element| added.contains(element)) {
-                    return Err(WriteError::Contradiction(both.clone()));
+                if let Some(conflict) = remove.iter().find(|element| added.contains(element)) {
+                    return Err(WriteError::Contradiction(conflict.clone()));
                 }
                 let element = |text: &String| place.payload(&ItemPayload::Element(text));
                 self.payloads.extend(add.iter().map(element));
@@ -251,9 +255,9 @@ impl<'o> ChangePlan<'o> {
                 }
             }
             (Operation::Change { add, remove }, Kind::Map) if add.is_empty() => {
-                for word in remove {
-                    let field: Field = word.parse()?;
-                    self.remove_place(&place.within(&field))?;
+                for name in remove {
+                    let field: Field = name.parse()?;
+                    self.remove_path(&place.child(&field))?;
                 }
             }
             (Operation::Update { update, remove }, Kind::Map) => {
@@ -261,18 +265,18 @@ impl<'o> ChangePlan<'o> {
                     return Err(WriteError::TooDeep);
                 }
                 for (field, operation) in update {
-                    self.take(operation, field.kind(), &place.within(field), depth + 1)?;
+                    self.add_operation(operation, field.kind(), &place.child(field), depth + 1)?;
                 }
                 for field in remove {
                     if update.contains_key(field) {
                         return Err(WriteError::Contradiction(field.to_string()));
                     }
-                    self.remove_place(&place.within(field))?;
+                    self.remove_path(&place.child(field))?;
                 }
             }
             (Operation::Assign(text), Kind::Register) => {
                 self.texts.push((place.clone(), text));
-                self.replaced.push(place.texts());
+                self.replaced.push(place.register_prefix());
             }
             (Operation::Flag(is_set), Kind::Flag) => {
                 let payload = place.payload(&ItemPayload::Flag);
@@ -283,17 +287,17 @@ impl<'o> ChangePlan<'o> {
                     self.add_removal(place, payload)?;
                 }
             }
-            (Operation::Delete, _) => self.remove_place(place)?,
+            (Operation::Delete, _) => self.remove_path(place)?,
             _ => {
-                let name = item::named(place.bytes())?;
+                let name = item::format_path(place.bytes())?;
                 return Err(WriteError::Kind(name, kind));
             }
         }
         Ok(())
     }
 
-    /// Combines what several operations do to the same item. An operation id marks one addition to
-    /// each counter, so several of them become one.
+    /// Coalesces multiple increments of the same counter, because an operation id identifies only
+    /// one increment per counter.
     ///
     /// # Errors
     /// If one operation removes what another one changes.
@@ -301,8 +305,10 @@ impl<'o> ChangePlan<'o> {
         self.counts
             .sort_by(|a, b| a.place.bytes().cmp(b.place.bytes()));
         self.counts.dedup_by(|later, first| {
+            if later.place != first.place {
+                return false;
+            }
             let sum = first.by.checked_add(later.by);
-            let sum = sum.filter(|_| later.place == first.place);
             if let Some(sum) = sum {
                 first.by = sum;
                 first.bounds.append(&mut later.bounds);
@@ -312,7 +318,7 @@ impl<'o> ChangePlan<'o> {
         if self
             .counts
             .windows(2)
-            .any(|both| both[0].place == both[1].place)
+            .any(|pair| pair[0].place == pair[1].place)
         {
             return Err(WriteError::Overflow { total: 0 });
         }
@@ -320,20 +326,20 @@ impl<'o> ChangePlan<'o> {
         let counters = self.counts.iter().map(|count| &count.place);
         for place in counters.chain(self.texts.iter().map(|(place, _)| place)) {
             if covers(&removed, place.bytes()) {
-                return Err(WriteError::Contradiction(item::named(place.bytes())?));
+                return Err(WriteError::Contradiction(item::format_path(place.bytes())?));
             }
         }
         if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
             let item = item::parse(payload)?;
             return Err(WriteError::Contradiction(match item.content {
                 ItemPayload::Element(element) => element.to_owned(),
-                _ => item::named(item.place)?,
+                _ => item::format_path(item.place)?,
             }));
         }
         Ok(())
     }
 
-    fn remove_place(&mut self, place: &ItemPath) -> Result<(), WriteError> {
+    fn remove_path(&mut self, place: &ItemPath) -> Result<(), WriteError> {
         self.add_removal(place, Bytes::copy_from_slice(place.bytes()))
     }
 
@@ -347,8 +353,8 @@ impl<'o> ChangePlan<'o> {
         Ok(())
     }
 
-    /// The new items supersede all items that they replace and that are known here (rule R7).
-    fn replace(&mut self, view: &View<'_>, removed: &mut DotSet) {
+    /// Adds all locally known items that the new items supersede to `removed` (rule R7).
+    fn remove_superseded(&mut self, view: &View<'_>, removed: &mut DotSet) {
         self.replaced = normalized(std::mem::take(&mut self.replaced));
         for (sibling, _) in &view.items {
             if covers(&self.replaced, &sibling.payload) {
@@ -357,11 +363,10 @@ impl<'o> ChangePlan<'o> {
         }
     }
 
-    /// Removes the items that the client has seen and wants removed. Some removals cannot be
-    /// expressed as tombstones of live dots: those of the sums of counters, and of dots that the
-    /// client has seen but that are not live here. The function returns a deferred removal for
-    /// these, if there are any.
-    fn remove(
+    /// Adds the targeted items that the client has observed to `removed`. Returns a deferred
+    /// removal for anything that tombstones cannot express: counter sums, and observed dots that
+    /// are not live locally.
+    fn remove_observed(
         &mut self,
         inputs: WriteContext<'_>,
         merged: &View<'_>,
@@ -375,21 +380,21 @@ impl<'o> ChangePlan<'o> {
         let targets = normalized(std::mem::take(&mut self.removed));
         let mut removed_sums = Vec::new();
         let mut unmatched = context.cloned().unwrap_or_default();
-        // This includes items that are live in one record and removed in the other, because further
-        // replicas may not know of that removal either.
-        let both;
+        // Include items that are live in one record and removed in the other, because other
+        // replicas may lack that removal too.
+        let union;
         let view = if inputs.read.is_empty() || inputs.read == inputs.own {
             merged
         } else {
-            both = View::of_siblings(inputs.shown())?;
-            &both
+            union = View::from_siblings(inputs.live_values())?;
+            &union
         };
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
                 ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
                 ItemPayload::Total(total) => {
-                    let (began, sum) = total.sum_at(dot)?;
+                    let (began, sum) = total.id_and_version(dot)?;
                     let read = match context {
                         Some(_) => unmatched.sums.remove(began),
                         None => Some(sum),
@@ -411,25 +416,27 @@ impl<'o> ChangePlan<'o> {
             sums: removed_sums.into_iter().collect(),
             ..CausalContext::default()
         };
-        // Usually a deferred removal is kept until all replicas have it. It is kept longer if the
-        // items that it removes may still come from a node that is no replica.
-        let mut is_lasting = !deferred_context.sums.is_empty();
+        // A deferred removal is normally kept until all replicas have it. It is retained longer if
+        // its items may still arrive from a non-replica.
+        let mut needs_retention = !deferred_context.sums.is_empty();
         for (began, sum) in unmatched.sums.iter() {
             let counter = sum.through;
-            is_lasting |= !inputs.has_seen(Dot { counter, ..began });
-            deferred_context.sums.note(began, sum);
+            needs_retention |= !inputs.has_seen(Dot { counter, ..began });
+            deferred_context.sums.insert_if_newer(began, sum);
         }
         if !unmatched.dots.is_empty() {
             let mut live = DotSet::new();
-            inputs.shown().for_each(|s| _ = live.insert_range(s.range));
+            for sibling in inputs.live_values() {
+                live.insert_range(sibling.range);
+            }
             unmatched.dots.subtract(&live);
         }
         deferred_context.dots = unmatched.dots;
-        is_lasting |= !inputs.has_seen_all(&deferred_context.dots);
+        needs_retention |= !inputs.has_seen_all(&deferred_context.dots);
         if deferred_context.is_empty() {
             return Ok(None);
         }
-        let mut until_ms = if is_lasting {
+        let mut until_ms = if needs_retention {
             now_ms + DEFERRED_RETENTION_MS
         } else {
             0
@@ -437,15 +444,15 @@ impl<'o> ChangePlan<'o> {
         // A merged removal lasts as long as its longest part. Old removals are therefore not
         // merged, so that they can expire.
         let since_ms = until_ms.saturating_sub(JOINED_MS);
-        let is_old = |d: &DeferredRemoval| d.until_ms > 0 && d.until_ms < since_ms;
         let target_bytes: usize = targets.iter().map(Bytes::len).sum();
         for (sibling, deferred) in view.deferred() {
             let is_small = sibling.payload.len() < target_bytes + JOINED_BYTES_MAX;
-            if deferred.targets == targets && !is_old(deferred) && is_small {
+            let is_old = deferred.until_ms > 0 && deferred.until_ms < since_ms;
+            if deferred.targets == targets && !is_old && is_small {
                 removed.insert_range(sibling.range);
                 deferred_context.dots.join(&deferred.context.dots);
                 for (began, sum) in deferred.context.sums.iter() {
-                    deferred_context.sums.note(began, sum);
+                    deferred_context.sums.insert_if_newer(began, sum);
                 }
                 until_ms = until_ms.max(deferred.until_ms);
             }
@@ -465,7 +472,7 @@ impl<'o> ChangePlan<'o> {
             added.push(Entry::counter(increment.place.bytes()));
         }
         for payload in &self.payloads {
-            added.extend(Entry::of(&item::parse(payload)?));
+            added.extend(Entry::from_item(&item::parse(payload)?));
         }
         for (place, text) in &self.texts {
             added.push(Entry::field(place.bytes(), text.len()));

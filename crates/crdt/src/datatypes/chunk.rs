@@ -1,4 +1,4 @@
-//! Id chunks: the items in which a counter remembers the operations that a total includes.
+//! Id chunks: the items that store the ids of the operations included in a counter total.
 //!
 //! The ids form a fixed-width column, so that a lookup scans them without decoding the chunk.
 
@@ -7,26 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, BytesMut};
 use quorate_causal::{DecodeError, Dot, Reader, put_varint};
 
-use crate::base::wire::{put_signed, signed};
+use crate::base::wire::{put_i64, read_i64};
 
 const ID_BYTES: usize = size_of::<u64>();
 
-/// One counted operation.
+/// The deduplication entry of one increment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdempotencyRecord {
-    /// The key of the operation's id.
+    /// The hash of the operation id.
     pub(crate) id: u64,
     /// The counter of the dot under which the operation was counted.
     pub(crate) at: u64,
     pub(crate) amount: i64,
-    /// The operation is remembered at least until this time, in milliseconds since the Unix epoch.
+    /// The entry is retained at least until this time, in milliseconds since the Unix epoch.
     pub(crate) until_ms: u64,
 }
 
-/// Some idempotency records of one total, in ascending order of their dots. Never empty.
+/// A batch of idempotency records for one total, in ascending dot order. Never empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdChunk<'a> {
-    /// The counter of the dot that began the total.
+    /// The counter of the total's first dot.
     began: u64,
     ids: &'a [[u8; ID_BYTES]],
     /// The other fields of each record, delta-encoded.
@@ -46,8 +46,8 @@ impl<'a> IdChunk<'a> {
         let mut until_ms = 0;
         for record in records {
             put_varint(out, record.at - at);
-            put_signed(out, record.amount);
-            put_signed(out, record.until_ms.wrapping_sub(until_ms) as i64);
+            put_i64(out, record.amount);
+            put_i64(out, record.until_ms.wrapping_sub(until_ms) as i64);
             at = record.at;
             until_ms = record.until_ms;
         }
@@ -100,8 +100,8 @@ impl<'a> IdChunk<'a> {
             at = at
                 .checked_add(distance)
                 .ok_or(DecodeError::NotCanonical("counter overflow"))?;
-            let amount = signed(&mut reader)?;
-            until_ms = until_ms.wrapping_add(signed(&mut reader)? as u64);
+            let amount = read_i64(&mut reader)?;
+            until_ms = until_ms.wrapping_add(read_i64(&mut reader)? as u64);
             records.push(IdempotencyRecord {
                 id,
                 at,
@@ -176,7 +176,8 @@ impl BloomFilter {
         self.words[index] & bits == bits
     }
 
-    /// Ids are hashes already.
+    /// Returns an id's word index and bit mask. Ids are already hashes, so their bits are used
+    /// directly.
     fn position(&self, id: u64) -> (usize, u64) {
         let index = id as usize & (self.words.len() - 1);
         (index, (1 << (id >> 58)) | (1 << ((id >> 52) & 63)))

@@ -26,44 +26,45 @@ pub(crate) struct Counter<'a> {
     pub(crate) chunks: Vec<(&'a Sibling, IdChunk<'a>)>,
 }
 
-/// The amount and status of each copy of one operation, by the dot under which it was counted.
+/// The amount and status of each duplicate of one operation, keyed by the dot under which it was
+/// counted.
 type Copies = BTreeMap<Dot, (i64, InclusionStatus)>;
 
-/// Whether the shown value includes an operation.
+/// Whether the visible value includes an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum InclusionStatus {
     Included,
-    /// It was counted, and then removed by a client that had seen it.
+    /// The operation was counted, and then removed by a client that had observed it.
     Removed,
-    /// The total that includes it has not arrived yet.
+    /// The total that includes the operation has not arrived yet.
     Pending,
 }
 
 impl<'a> Counter<'a> {
-    /// The value that the counter shows. `None` if everything that was counted is removed.
+    /// Returns the counter's value. `None` if all increments were removed.
     pub(crate) fn value(&self) -> Result<Option<i128>, DecodeError> {
         let Some(sum) = self.sum_of_totals() else {
             return Ok(None);
         };
-        Ok(Some(sum.saturating_sub(self.excess()?)))
+        Ok(Some(sum.saturating_sub(self.duplicate_excess()?)))
     }
 
     /// Like [`Counter::value`], without the correction for duplicated operations.
     pub(crate) fn sum_of_totals(&self) -> Option<i128> {
         let mut value = None;
         for (began, total) in self.totals.iter() {
-            let removed = self.removed_of(began);
+            let removed = self.removed_part(began);
             if total.through > removed.through {
-                // The addition saturates, in case of totals that no correct replica has written.
-                let shown = total.sum.saturating_sub(removed.sum);
+                // Saturate, in case a faulty replica wrote an extreme total.
+                let remainder = total.sum.saturating_sub(removed.sum);
                 let value = value.get_or_insert(0i128);
-                *value = value.saturating_add(shown);
+                *value = value.saturating_add(remainder);
             }
         }
         value
     }
 
-    /// The id chunks of the total that began with this dot, oldest first.
+    /// Returns the id chunks of the total with this first dot, oldest first.
     pub(crate) fn chunks_of(
         &self,
         total: Dot,
@@ -74,24 +75,23 @@ impl<'a> Counter<'a> {
             .filter(move |(item, chunk)| chunk.total(item.range.dot) == total)
     }
 
-    /// Whether the total that began with this dot is completely removed, up to the dot counter
+    /// Whether the total with the first dot `began` has been removed up to the dot counter
     /// `through`.
     pub(crate) fn is_removed(&self, began: Dot, through: u64) -> bool {
-        through <= self.removed_of(began).through
+        through <= self.removed_part(began).through
     }
 
-    fn removed_of(&self, began: Dot) -> TotalVersion {
-        let nothing = TotalVersion { through: 0, sum: 0 };
-        self.removed.get(began).unwrap_or(nothing)
+    fn removed_part(&self, began: Dot) -> TotalVersion {
+        let zero = TotalVersion { through: 0, sum: 0 };
+        self.removed.get(began).unwrap_or(zero)
     }
 
-    /// The amount by which the totals are too high, because some operations were counted more than
-    /// once.
-    fn excess(&self) -> Result<i128, DecodeError> {
+    /// Returns the amount by which duplicated operations inflate the sum of the totals.
+    fn duplicate_excess(&self) -> Result<i128, DecodeError> {
         let mut excess = 0;
         for copies in self.duplicates()? {
-            // If one copy was seen and removed, no copy counts. Otherwise only one copy counts: of
-            // those that the shown value includes, the one with the smallest dot.
+            // If a client observed and removed one duplicate, none of them counts. Otherwise only
+            // the included duplicate with the smallest dot counts.
             let is_removed = copies
                 .values()
                 .any(|(_, status)| *status == InclusionStatus::Removed);
@@ -128,7 +128,7 @@ impl<'a> Counter<'a> {
                         counter: record.at,
                         ..total
                     };
-                    // Two versions of an open chunk have the same copy, under the same dot.
+                    // Two versions of an open chunk contain the same entry, under the same dot.
                     let copies = operations.entry(record.id).or_default();
                     copies.insert(dot, (record.amount, self.status(dot, total)));
                 }
@@ -148,10 +148,9 @@ impl<'a> Counter<'a> {
         }
     }
 
-    /// The operations that must still be remembered at the time `now_ms`. An operation that was
-    /// counted more than once is remembered as long as any replica may still show one of its
-    /// copies. With `agreed`, all replicas hold the same record, so only the copies in this record
-    /// matter.
+    /// Returns the operations whose ids must be retained at `now_ms`. The id of a duplicated
+    /// operation is retained while any replica may still count one of the duplicates. If `agreed`,
+    /// all replicas hold this same record, so only its duplicates matter.
     pub(crate) fn retained_operations(
         &self,
         agreed: bool,
@@ -177,7 +176,7 @@ pub(crate) struct RetainedOperations {
 }
 
 impl RetainedOperations {
-    pub(crate) fn has(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
+    pub(crate) fn contains(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
         let counter = entry.at;
         entry.until_ms > self.now_ms || self.duplicates.contains(&Dot { actor, counter })
     }

@@ -6,17 +6,18 @@ use std::collections::BTreeSet;
 use quorate_causal::{DotSet, Expiry, ExpiryTime, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{ExpiryRule, ExpiryUpdate, is_over};
+use crate::base::expiry::{ExpiryRule, ExpiryUpdate, has_expired};
 use crate::base::field::Kind;
-use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
+use crate::base::shared_expiry::{SharedExpiry, evict_oldest_expiries};
 use crate::base::write::{Change, Limits, NextDot, OperationBatch, WriteContext, WriteError};
 use crate::datatypes::change::change_items;
-use crate::datatypes::item::{is_removal, is_shown};
+use crate::datatypes::item::{is_client_visible, is_removal};
 use crate::datatypes::limits::charge;
 use crate::datatypes::visible::{items, unexpired, value_of};
 
-/// A change of a CRDT that has an expiry time, or gets one. What has expired here does not
-/// belong to the value any more. The change also removes [`outdated`] parts of the record.
+/// Computes the delta for a CRDT that has or receives an expiry time. Items that have expired
+/// locally are no longer part of the value. The delta also removes the [`expired_removals`] parts
+/// of the record.
 pub(crate) fn change_with_ttl(
     kind: Kind,
     operations: &OperationBatch,
@@ -24,88 +25,91 @@ pub(crate) fn change_with_ttl(
     inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Record, WriteError> {
-    let (now_ms, new_expiry) = (inputs.now_ms, operations.expiry);
+    let now_ms = inputs.now_ms;
+    let new_expiry = operations.expiry;
     let mut all = inputs.own.clone();
     all.merge(inputs.read);
-    let shown = unexpired(&all, now_ms);
-    let items = items(&shown);
-    // If nodes have created the value at the same time, its items have different expiry times.
+    let visible = unexpired(&all, now_ms);
+    let items = items(&visible);
+    // Items have different expiry times if several nodes created the value concurrently.
     let latest = items.iter().max_by_key(|(item, end)| {
-        let is_dated = item.expiry.has_any();
-        (end.unwrap_or(u64::MAX), is_dated, item.value_name())
+        let has_ttl = item.expiry.has_any();
+        (end.unwrap_or(u64::MAX), has_ttl, item.value_name())
     });
-    // An item names its value. So it expires together with this value, even if it arrives late,
-    // when the key has another value.
+    // Each item names the value it belongs to, so it expires with that value even if it arrives
+    // after the key has received a new one.
     let name = match latest {
         Some((latest, _)) => latest.value_name(),
         None => {
             let first = new_expiry.and_then(|new| new.at_ms);
-            ExpiryTime::new(first.map(|first| unused(first, &all, now_ms)))
+            ExpiryTime::new(first.map(|first| unique_first_expiry_ms(first, &all, now_ms)))
         }
     };
     let expiry = Expiry::of_item(name);
-    // An increment adds to the total of its node. But if this total has another expiry time, the
-    // increment begins a new one. Otherwise, a counter that is always in use would never expire.
+    // An increment normally continues its node's total, but starts a new one if that total has a
+    // different expiry time. Otherwise a continuously used counter would never expire.
     let mut continued = inputs.own.live().to_vec();
     continued.retain(|item| {
-        let is_same = item.expiry == expiry || !is_shown(&item.payload);
-        is_same && shown.find(item.range.dot).is_some()
+        let is_same = item.expiry == expiry || !is_client_visible(&item.payload);
+        is_same && visible.find(item.range.dot).is_some()
     });
     let continued = Record::from_parts(continued, inputs.own.tombstones().clone());
     let own = WriteContext {
         own: &continued,
-        read: &shown,
+        read: &visible,
         ..inputs
     };
-    // A write that begins a new value removes what had expired before the last one began.
-    let last_began = all.expiries().map(|sibling| sibling.expiry.since_ms());
-    let up_to_ms = last_began.max().filter(|_| items.is_empty()).unwrap_or(0);
-    // The clock of the node that began it may be ahead.
-    let up_to_ms = up_to_ms.min(now_ms);
-    let (mut removed, limits) = outdated(&all, inputs.limits, up_to_ms, now_ms);
-    let mut change = change_items(kind, operations, own, context, limits, next_dot);
-    let has_no_room = |why: &WriteError| {
-        matches!(
-            why,
-            WriteError::TooMany { .. }
-                | WriteError::TooLarge { .. }
-                | WriteError::TooManyIds { .. }
-                | WriteError::TooManyTotals { .. }
-        )
+    // A write that creates a new value removes items that expired before the previous value was
+    // created.
+    let up_to_ms = if items.is_empty() {
+        all.expiries()
+            .map(|sibling| sibling.expiry.since_ms())
+            .max()
+            .unwrap_or(0)
+    } else {
+        0
     };
-    if limits != inputs.limits && change.as_ref().is_err_and(has_no_room) {
-        // Remove everything that has expired.
-        removed = outdated(&all, inputs.limits, now_ms, now_ms).0;
+    // The node that created the previous value may have a fast clock.
+    let up_to_ms = up_to_ms.min(now_ms);
+    let (mut removed, limits) = expired_removals(&all, inputs.limits, up_to_ms, now_ms);
+    let mut change = change_items(kind, operations, own, context, limits, next_dot);
+    if limits != inputs.limits && change.as_ref().is_err_and(is_limit_error) {
+        // Free up space by removing all expired items, and try again.
+        removed = expired_removals(&all, inputs.limits, now_ms, now_ms).0;
         change = change_items(kind, operations, own, context, inputs.limits, next_dot);
     }
     let mut change = change?;
-    let adds = |item: &&Sibling| !is_removal(&item.payload);
-    if !change.live().iter().any(|item| adds(&item)) {
-        // A removal sets the expiry time of what it leaves. The retry of an increment does not.
+    if change.live().iter().all(|item| is_removal(&item.payload)) {
+        // A removal sets the expiry time of the remaining items. A retried increment does not.
         if new_expiry.is_some_and(|new| new.rule != ExpiryRule::IfNew) && operations.id.is_none() {
-            let mut left: Vec<&Sibling> = items.iter().map(|(item, _)| *item).collect();
-            left.retain(|item| !change.tombstones().contains(item.range.dot));
-            change.merge(&expiries_of(&left, &all, new_expiry, inputs, next_dot));
+            let mut remaining: Vec<&Sibling> = items.iter().map(|(item, _)| *item).collect();
+            remaining.retain(|item| !change.tombstones().contains(item.range.dot));
+            change.merge(&expiry_delta(
+                &remaining, &all, new_expiry, inputs, next_dot,
+            ));
         }
         return Ok(change);
     }
     let mut live = change.live().to_vec();
     for item in &mut live {
-        if adds(&&*item) && shown.find(item.range.dot).is_none() {
+        if !is_removal(&item.payload) && visible.find(item.range.dot).is_none() {
             item.expiry = expiry;
         }
     }
     removed.join(change.tombstones());
     let expiries = match latest {
         Some(_) => {
-            let items = items.iter().map(|(item, _)| *item);
-            let items: Vec<&Sibling> = items.chain(live.iter().filter(adds)).collect();
-            expiries_of(&items, &all, new_expiry, inputs, next_dot)
+            let items: Vec<&Sibling> = items
+                .iter()
+                .map(|(item, _)| *item)
+                .chain(live.iter().filter(|item| !is_removal(&item.payload)))
+                .collect();
+            expiry_delta(&items, &all, new_expiry, inputs, next_dot)
         }
         None => {
             let new = SharedExpiry::new(name, []);
-            let begun = expiry.has_any().then(|| new.store(name, inputs, next_dot));
-            Record::from_parts(begun.into_iter().collect(), DotSet::new())
+            let initial = expiry.has_any().then(|| new.store(name, inputs, next_dot));
+            Record::from_parts(initial.into_iter().collect(), DotSet::new())
         }
     };
     let mut change = Record::from_parts(live, removed);
@@ -113,23 +117,39 @@ pub(crate) fn change_with_ttl(
     Ok(change)
 }
 
-/// The expired parts of a CRDT's record that a write removes, and the limits that the other
-/// expired parts leave for the present value. Without such removals, the record of a rate limiter
-/// would grow with each period. `all` is the record of the key.
+fn is_limit_error(error: &WriteError) -> bool {
+    matches!(
+        error,
+        WriteError::TooMany { .. }
+            | WriteError::TooLarge { .. }
+            | WriteError::TooManyIds { .. }
+            | WriteError::TooManyTotals { .. }
+    )
+}
+
+/// Returns the expired items that a write removes from the record `all`, and the limits that remain
+/// for the current value after the other expired items are charged. Without these removals, a rate
+/// limiter's record would grow with each period.
 ///
-/// This removes items that had expired at the time `up_to_ms`. An expiry time is removed after its
-/// last item, unless it was shortened: then a late item would return without it, until the first
-/// expiry time of its value. Such expiry times stay until then, but only the newest ones.
-fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (DotSet, Limits) {
+/// Items are removed if they had expired at `up_to_ms`. An expiry time is removed after its last
+/// item, unless it was shortened: without it, a delayed item would reappear until its value's
+/// original expiry time. The newest of these shortened expiry times are kept until then.
+fn expired_removals(
+    all: &Record,
+    mut limits: Limits,
+    up_to_ms: u64,
+    now_ms: u64,
+) -> (DotSet, Limits) {
     let mut removed = DotSet::new();
-    let (mut used, mut unused) = (BTreeSet::new(), Vec::new());
+    let mut used = BTreeSet::new();
+    let mut unused = Vec::new();
     for (item, end) in all.ends().filter(|(s, _)| !s.is_expiry()) {
-        if is_over(end, up_to_ms) {
+        if has_expired(end, up_to_ms) {
             removed.insert_range(item.range);
             continue;
         }
         used.insert(item.value_name());
-        if is_over(end, now_ms) {
+        if has_expired(end, now_ms) {
             charge(&mut limits, item);
         }
     }
@@ -138,73 +158,77 @@ fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (Do
         if used.contains(&name) {
             continue;
         }
-        if is_over(name.at_ms(), now_ms) && is_over(end, up_to_ms) {
+        if has_expired(name.at_ms(), now_ms) && has_expired(end, up_to_ms) {
             removed.insert_range(expiry.range);
         } else {
             unused.push(expiry);
         }
     }
-    forget_oldest(unused, |sibling| sibling.expiry.since_ms(), &mut removed);
+    evict_oldest_expiries(unused, |sibling| sibling.expiry.since_ms(), &mut removed);
     (removed, limits)
 }
 
-/// A first expiry time that no other value of the key has, at `first` or slightly later. Otherwise
-/// an expired value could return with the expiry time of the new one. `first` may have passed while
-/// this node was reading.
-fn unused(first: u64, all: &Record, now_ms: u64) -> u64 {
-    let mut firsts = first.max(now_ms + 1)..;
-    let unused = firsts.find(|first| !is_used(all, ExpiryTime::new(Some(*first))));
-    unused.expect("a record has fewer values")
+/// Returns the earliest initial expiry time, at or after `first`, that no other value of the key
+/// uses. Sharing one could resurrect an expired value with the new value's expiry time. `first` may
+/// already have passed during the pre-read.
+fn unique_first_expiry_ms(first: u64, all: &Record, now_ms: u64) -> u64 {
+    (first.max(now_ms + 1)..)
+        .find(|candidate| !is_used(all, ExpiryTime::new(Some(*candidate))))
+        .expect("a record has fewer values")
 }
 
-/// Whether a record has a part of the CRDT with this name.
+/// Whether any sibling in the record belongs to the value with this name.
 fn is_used(all: &Record, name: ExpiryTime) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
 
-/// The expiry times of the CRDTs to which these items belong. `all` is the record of the
-/// key. If a client sets an `expiry`, the result also contains the items that had none.
-fn expiries_of(
+/// Returns a delta with the expiry times of the values to which these items belong. `all` is the
+/// key's record. If the client sets an `expiry`, the delta also contains the items that had no TTL.
+fn expiry_delta(
     items: &[&Sibling],
     all: &Record,
     expiry: Option<ExpiryUpdate>,
     inputs: WriteContext<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
-    // Leave out the expiry times of earlier values. Otherwise these would come back.
-    let shown = unexpired(all, inputs.now_ms);
-    let (mut live, mut removed) = (Vec::new(), DotSet::new());
-    let dated = items.iter().filter(|item| item.expiry.has_any());
-    let names: BTreeSet<ExpiryTime> = dated.map(|item| item.value_name()).collect();
+    // Ignore the expiry times of earlier, expired values, which would otherwise be resurrected.
+    let visible = unexpired(all, inputs.now_ms);
+    let mut live = Vec::new();
+    let mut removed = DotSet::new();
+    let with_ttl = items.iter().filter(|item| item.expiry.has_any());
+    let names: BTreeSet<ExpiryTime> = with_ttl.map(|item| item.value_name()).collect();
     for name in names {
-        let stored = shown.expiries().filter(|s| s.value_name() == name);
+        let stored = visible.expiries().filter(|s| s.value_name() == name);
         let shared = SharedExpiry::new(name, stored);
-        let present = shared.present().unwrap_or(name);
-        let new = expiry.filter(|new| !new.keeps(present.at_ms()));
-        let time = new.map_or(present, |new| present.changed(new.at_ms));
-        // The items expire at their first expiry time even if none is stored.
-        if time == name && (inputs.is_fallback || shared.present().is_none()) {
+        let current = shared.current().unwrap_or(name);
+        let new = expiry.filter(|new| !new.is_noop_for(current.at_ms()));
+        let time = new.map_or(current, |new| current.changed(new.at_ms));
+        // Without a stored expiry time, items expire at the initial one, which is their value's
+        // name.
+        if time == name && (inputs.is_fallback || shared.current().is_none()) {
             continue;
         }
         let new = shared.store(time, inputs, next_dot);
         if inputs.is_fallback {
-            shared.remove_earlier(new.range.dot, &mut removed);
+            shared.remove_superseded(new.range.dot, &mut removed);
         }
         live.push(new);
     }
-    let is_undated = |item: &&Sibling| !item.expiry.has_any();
-    if let Some(new) = expiry.filter(|new| !new.keeps(None))
+    let lacks_ttl = |item: &&Sibling| !item.expiry.has_any();
+    if let Some(new) = expiry.filter(|new| !new.is_noop_for(None))
         && let Some(at_ms) = new.at_ms
-        && items.iter().any(is_undated)
+        && items.iter().any(lacks_ttl)
     {
-        let name = ExpiryTime::name_without_ttl(|name| is_used(all, name));
+        let name = ExpiryTime::first_unused_name(|name| is_used(all, name));
         let time = ExpiryTime::default().changed(Some(at_ms));
         live.push(SharedExpiry::new(name, []).store(time, inputs, next_dot));
-        // A replica that receives a total also needs the idempotency records of the operations in
-        // it.
-        let parts = shown.live().iter().chain(items.iter().copied());
-        let parts = parts.filter(is_undated);
-        let parts = parts.filter(|item| !is_removal(&item.payload));
+        // A replica that receives a total also needs its idempotency records.
+        let parts = visible
+            .live()
+            .iter()
+            .chain(items.iter().copied())
+            .filter(lacks_ttl)
+            .filter(|item| !is_removal(&item.payload));
         live.extend(parts.map(|item| Sibling {
             expiry: Expiry::of_item(name),
             ..item.clone()
@@ -213,8 +237,8 @@ fn expiries_of(
     Record::from_parts(live, removed)
 }
 
-/// The change that a new expiry time makes, and nothing else. Empty if there is no value, for
-/// example because it was deleted since the read.
+/// Computes the delta of a write that only updates the expiry time. The delta is empty if there is
+/// no value, for example because it was deleted after the read.
 pub(crate) fn expire(
     kind: Kind,
     expiry: ExpiryUpdate,
@@ -223,16 +247,19 @@ pub(crate) fn expire(
 ) -> Result<Change, WriteError> {
     let mut all = inputs.read.clone();
     all.merge(inputs.own);
-    let shown = unexpired(&all, inputs.now_ms);
-    if value_of(kind, &shown)?.is_none() {
+    let visible = unexpired(&all, inputs.now_ms);
+    if value_of(kind, &visible)?.is_none() {
         return Ok(Change::default());
     }
-    let items: Vec<&Sibling> = items(&shown).into_iter().map(|(item, _)| item).collect();
-    let mut change = expiries_of(&items, &all, Some(expiry), inputs, next_dot);
-    let is_known = |item: &Sibling| inputs.own.find(item.range.dot).is_some();
-    if !shown.live().iter().all(is_known) {
-        // The response to the client shows what this vnode has after the write.
-        change.merge(&shown);
+    let items: Vec<&Sibling> = items(&visible).into_iter().map(|(item, _)| item).collect();
+    let mut change = expiry_delta(&items, &all, Some(expiry), inputs, next_dot);
+    if visible
+        .live()
+        .iter()
+        .any(|item| inputs.own.find(item.range.dot).is_none())
+    {
+        // The client's response is built from this vnode's record, so add the items that it lacks.
+        change.merge(&visible);
     }
     Ok(change.into())
 }

@@ -47,8 +47,8 @@ impl Increment {
     }
 }
 
-/// Computes the delta of increments. It has all id chunks of each new total, because a replica
-/// must not get a total without its ids (decision 23).
+/// Computes the delta of increments. It includes all id chunks of each updated total, because a
+/// replica must never receive a total without its ids (decision 23).
 pub(super) fn delta_of_increments(
     increments: &[Increment],
     operations: &OperationBatch,
@@ -117,7 +117,8 @@ impl DeltaBuilder<'_> {
 
     /// Removes and returns the total that the actor of `next` continues, or returns a new one.
     ///
-    /// Only the vnode's own record counts, because another replica may have an earlier version.
+    /// Only totals in the vnode's own record qualify, because another replica may have an older
+    /// version.
     fn replace_total(&mut self, counter: &Counter<'_>, next: Dot) -> ActorTotal {
         let versions = counter.total_items.iter().filter(|(item, total)| {
             let dot = item.range.dot;
@@ -151,7 +152,10 @@ impl DeltaBuilder<'_> {
         }
         // Pruning visits all ids of the counter, so a busy counter does it once per chunk.
         let now_ms = self.inputs.now_ms;
-        let expired = records.iter().filter(|it| it.until_ms <= now_ms).count();
+        let expired = records
+            .iter()
+            .filter(|record| record.until_ms <= now_ms)
+            .count();
         let is_due = records.is_empty() || 2 * expired >= records.len();
         if is_due && self.inputs.sync_state != SyncState::Behind {
             self.prune(counter, total, &mut records)?;
@@ -168,7 +172,7 @@ impl DeltaBuilder<'_> {
     ) -> Result<(), DecodeError> {
         let now_ms = self.inputs.now_ms;
         let retained = counter.retained_operations(false, now_ms)?;
-        open.retain(|record| retained.has(total.actor, record));
+        open.retain(|record| retained.contains(total.actor, record));
         for (item, chunk) in &counter.chunks {
             let dot = item.range.dot;
             let is_own = chunk.total(dot) == total;
@@ -176,13 +180,13 @@ impl DeltaBuilder<'_> {
                 continue;
             }
             let mut survivors = chunk.records()?;
-            survivors.retain(|record| retained.has(dot.actor, record));
-            // A few retried or duplicated ids must not keep a whole chunk for a day, or forever.
+            survivors.retain(|record| retained.contains(dot.actor, record));
+            // A few retried or duplicated ids must not pin a whole chunk for a day, or forever.
             let expires_soon = now_ms + 1..=now_ms + REMEMBERED_MS;
             let is_sparse = 2 * survivors.len() <= chunk.ids().len()
                 && !survivors
                     .iter()
-                    .any(|it| expires_soon.contains(&it.until_ms));
+                    .any(|record| expires_soon.contains(&record.until_ms));
             if survivors.is_empty() || (is_own && is_sparse) {
                 self.removed.push(item.range);
                 open.extend(survivors);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_causal::{DotSet, ExpiryTime, Record, RecordDiff, Sibling};
 
-use crate::base::expiry::is_over;
+use crate::base::expiry::has_expired;
 use crate::base::field::Kind;
 use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projection};
 use crate::base::timestamp::Timestamp;
@@ -83,7 +83,7 @@ impl CollectionIndex for DataTypeIndex {
             return None;
         };
         let record = inputs.own;
-        // The delta of a retry is the whole record, and so is the input of an eviction.
+        // Retries and id evictions need the whole record.
         let is_retry = operations
             .id
             .is_some_and(|id| self.usage.ids.contains(&id.key));
@@ -93,7 +93,7 @@ impl CollectionIndex for DataTypeIndex {
             return None;
         }
         let own = &self.project(record, &updated_prefixes(self.kind, operations)?);
-        if !self.expiry_allows(own, operations, inputs.now_ms) {
+        if !self.can_evaluate_expiry(own, operations, inputs.now_ms) {
             return None;
         }
         let limits = self.limits_for(own, inputs.limits)?;
@@ -118,23 +118,23 @@ impl CollectionIndex for DataTypeIndex {
 }
 
 impl DataTypeIndex {
-    pub(super) fn of(kind: Kind, record: &Record) -> Option<Self> {
+    pub(super) fn build(kind: Kind, record: &Record) -> Option<Self> {
         let mut usage = Usage::default();
         for sibling in record.live() {
             usage.add(sibling);
         }
         Some(DataTypeIndex {
             kind,
-            items: ItemIndex::of(record)?,
+            items: ItemIndex::build(record)?,
             usage,
         })
     }
 
     fn project(&self, record: &Record, prefixes: &[Bytes]) -> Record {
-        let named = prefixes
+        let mut dots: BTreeSet<_> = prefixes
             .iter()
-            .flat_map(|prefix| self.items.with_prefix(prefix));
-        let mut dots = BTreeSet::from_iter(named);
+            .flat_map(|prefix| self.items.with_prefix(prefix))
+            .collect();
         for (class, mut members) in self.items.classes() {
             match class {
                 Class::Metadata => dots.extend(members),
@@ -144,9 +144,10 @@ impl DataTypeIndex {
         projection(record, &dots)
     }
 
-    /// The limits that let a projection grow by as much as the record certainly may.
+    /// Returns limits that give a projection the headroom that the full record is guaranteed to
+    /// have.
     fn limits_for(&self, projected: &Record, limits: Limits) -> Option<Limits> {
-        let size = VisibleSize::of(&View::of(projected).ok()?, &DotSet::new(), &[]);
+        let size = VisibleSize::after_write(&View::decode(projected).ok()?, &DotSet::new(), &[]);
         let used = self.usage.visible;
         Some(Limits {
             items_max: size.items + limits.items_max.saturating_sub(used.items),
@@ -155,22 +156,30 @@ impl DataTypeIndex {
         })
     }
 
-    /// Whether the expiry rules can decide on a projection. They cannot if they have to remove
-    /// expired items, give all items their first TTL, or look beyond a representative that was
-    /// removed.
-    fn expiry_allows(&self, projected: &Record, operations: &OperationBatch, now_ms: u64) -> bool {
+    /// Whether the expiry rules can be evaluated on a projection. They cannot if they have to
+    /// remove expired items, give all items their first TTL, or look beyond a removed
+    /// representative.
+    fn can_evaluate_expiry(
+        &self,
+        projected: &Record,
+        operations: &OperationBatch,
+        now_ms: u64,
+    ) -> bool {
         if operations.expiry.is_none() && !projected.live().iter().any(|s| s.expiry.has_any()) {
             return true;
         }
         if projected
             .ends()
-            .any(|(s, end_ms)| !s.is_expiry() && is_over(end_ms, now_ms))
+            .any(|(s, end_ms)| !s.is_expiry() && has_expired(end_ms, now_ms))
         {
             return false;
         }
-        let sets_ttl = operations.expiry.is_some_and(|new| !new.keeps(None));
+        let sets_ttl = operations.expiry.is_some_and(|new| !new.is_noop_for(None));
         let gets_first_ttl = |name| sets_ttl && name == ExpiryTime::default();
-        let visible = BTreeSet::from_iter(items(projected).iter().map(|(s, _)| s.value_name()));
+        let visible: BTreeSet<_> = items(projected)
+            .iter()
+            .map(|(s, _)| s.value_name())
+            .collect();
         self.items.classes().all(|(class, _)| match class {
             Class::Metadata => true,
             Class::Idempotency(name) => !gets_first_ttl(name),
@@ -179,14 +188,15 @@ impl DataTypeIndex {
     }
 }
 
-/// The record's use of its budgets, and its operation ids.
+/// The record's budget usage and operation ids.
 #[derive(Debug, Default)]
 struct Usage {
-    /// An upper bound, because it includes hidden items, and concurrent copies of an element.
+    /// An upper bound, because it includes hidden items and concurrent additions of the same
+    /// element.
     visible: VisibleSize,
     totals_bytes: usize,
     id_bytes: usize,
-    /// The place of each total.
+    /// The field path of each total.
     counters: Multiset<Vec<u8>>,
     ids: Multiset<u64>,
 }
@@ -212,7 +222,7 @@ impl Usage {
             ItemPayload::Deferred(_) => self.totals_bytes += metadata_bytes(sibling),
             _ => {}
         }
-        if is_new && let Some(entry) = Entry::of(&item) {
+        if is_new && let Some(entry) = Entry::from_item(&item) {
             self.visible.add(entry);
         }
     }
@@ -236,7 +246,7 @@ impl Usage {
             ItemPayload::Deferred(_) => self.totals_bytes -= metadata_bytes(sibling),
             _ => {}
         }
-        if is_last && let Some(entry) = Entry::of(&item) {
+        if is_last && let Some(entry) = Entry::from_item(&item) {
             self.visible.subtract(entry);
         }
     }
@@ -269,7 +279,7 @@ impl<T: Ord> Multiset<T> {
         *count == 0 && self.0.remove(value).is_some()
     }
 
-    /// Assumes that the nodes of the B-tree are half full.
+    /// Estimates heap usage, assuming that the B-tree nodes are half full.
     fn memory_bytes(&self) -> usize {
         self.0.len() * 2 * (size_of::<T>() + size_of::<u32>())
     }

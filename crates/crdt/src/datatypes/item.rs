@@ -1,11 +1,10 @@
 //! The storage format of counters, sets and maps. Each element, counter shard or piece of metadata
 //! is one *item* of the record, with its own write id (dot).
 //!
-//! A payload consists of a format (1 byte), the *place*, the item's type (1 byte), and the content
-//! of the item. The place is the path of fields that leads to the item, from the outermost. Each
-//! field is written as kind, length and name. The bucket's own value has an empty path. All items
-//! at or below one place, or of one set element, therefore begin with the same bytes, and no other
-//! items do.
+//! A payload consists of a format byte, the item's field path (`place` in the code), a type byte,
+//! and the content. The path lists the enclosing map fields from the outermost, each as kind,
+//! length and name, and is empty for the top-level value. All items at or below one path, or of one
+//! set element, therefore share a prefix that no other item has.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
@@ -15,68 +14,67 @@ use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::ActorTotal;
-use crate::base::wire::{as_text, put_text, text};
+use crate::base::wire::{as_text, put_text, read_text};
 use crate::datatypes::chunk::{IdChunk, IdempotencyRecord};
 
-/// The format of payloads.
+/// The format byte that begins each payload.
 pub(crate) const FORMAT: u8 = 1;
 
-// The item types. Their codes are above those of kinds, so that the decoder recognises the end of
-// the place.
+// The item types. Their codes are greater than the `Kind` codes, so that the decoder can detect the
+// end of the field path.
 const ELEMENT: u8 = 16;
 const FLAG: u8 = 17;
 const TEXT: u8 = 18;
 const TOTAL: u8 = 19;
 const ID_CHUNK: u8 = 20;
 const DEFERRED: u8 = 21;
-// 22 is taken by the values of kind `lww`, whose payloads have the same format.
+// 22 is reserved for `lww` values, whose payloads have the same format byte.
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum ItemPayload<'a> {
     /// An element of a set.
     Element(&'a str),
-    /// A flag that is set.
+    /// An enabled flag.
     Flag,
-    /// The text of a register in a map.
+    /// The timestamp and string of a register in a map.
     Text(Timestamp, &'a str),
     /// The sum of one actor's increments.
     Total(ActorTotal),
-    /// Some of the operations that one total includes.
+    /// A chunk of the operation ids that one total includes.
     Idempotency(IdChunk<'a>),
     /// A removal of items that may still arrive.
     Deferred(Box<DeferredRemoval>),
 }
 
-/// A deferred removal. It removes items that the client has seen, even if they arrive at a replica
-/// later.
+/// A removal that also applies to observed items which reach a replica only later.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct DeferredRemoval {
     /// The removal is kept at least until this time, even if all replicas have it.
     pub(crate) until_ms: u64,
-    /// The payload prefixes, ascending. None begins with another.
+    /// The payload prefixes to remove, in ascending order. None is a prefix of another.
     pub(crate) targets: Vec<Bytes>,
     pub(crate) context: CausalContext,
 }
 
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Item<'a> {
-    /// Includes the format byte.
+    /// The encoded field path, including the format byte.
     pub(crate) place: &'a [u8],
     pub(crate) content: ItemPayload<'a>,
 }
 
-/// The place of items, as the first bytes of their payloads.
+/// An encoded field path, which is the common prefix of its items' payloads.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ItemPath(BytesMut);
 
 impl ItemPath {
-    /// The place of a bucket's own value. It contains all others.
+    /// Returns the path of the top-level value, which is a prefix of all other paths.
     pub(crate) fn root() -> Self {
         ItemPath(BytesMut::from(&[FORMAT][..]))
     }
 
-    pub(crate) fn within(&self, field: &Field) -> Self {
+    pub(crate) fn child(&self, field: &Field) -> Self {
         let mut place = self.0.clone();
         place.put_u8(field.kind().code());
         put_text(&mut place, field.name());
@@ -87,40 +85,42 @@ impl ItemPath {
         &self.0
     }
 
-    /// The common prefix of the payloads of all texts of a register at this place.
-    pub(crate) fn texts(&self) -> Bytes {
-        self.with(TEXT, |_| {})
+    /// Returns the payload prefix that all assignments to the register at this path share.
+    pub(crate) fn register_prefix(&self) -> Bytes {
+        self.encode_item(TEXT, |_| {})
     }
 
-    /// The payload of an id chunk for the total that `began` with this dot counter.
+    /// Encodes an id chunk for the total whose first dot has the counter `began`.
     pub(crate) fn id_chunk(&self, began: u64, records: &[IdempotencyRecord]) -> Bytes {
-        self.with(ID_CHUNK, |out| IdChunk::encode(began, records, out))
+        self.encode_item(ID_CHUNK, |out| IdChunk::encode(began, records, out))
     }
 
-    /// The payload of any other item at this place.
+    /// Encodes an item at this path. For id chunks, use [`ItemPath::id_chunk`].
     pub(crate) fn payload(&self, content: &ItemPayload<'_>) -> Bytes {
         match content {
-            ItemPayload::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
-            ItemPayload::Flag => self.with(FLAG, |_| {}),
-            ItemPayload::Text(timestamp, text) => self.with(TEXT, |out| {
+            ItemPayload::Element(element) => {
+                self.encode_item(ELEMENT, |out| put_text(out, element))
+            }
+            ItemPayload::Flag => self.encode_item(FLAG, |_| {}),
+            ItemPayload::Text(timestamp, text) => self.encode_item(TEXT, |out| {
                 timestamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
-            ItemPayload::Total(total) => self.with(TOTAL, |out| total.put(out)),
+            ItemPayload::Total(total) => self.encode_item(TOTAL, |out| total.put(out)),
             ItemPayload::Idempotency(_) => unreachable!("chunks are encoded from their records"),
-            ItemPayload::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
+            ItemPayload::Deferred(deferred) => self.encode_item(DEFERRED, |out| deferred.put(out)),
         }
     }
 
-    fn with(&self, what: u8, body: impl FnOnce(&mut BytesMut)) -> Bytes {
+    fn encode_item(&self, item_type: u8, body: impl FnOnce(&mut BytesMut)) -> Bytes {
         let mut out = self.0.clone();
-        out.put_u8(what);
+        out.put_u8(item_type);
         body(&mut out);
         out.freeze()
     }
 }
 
-/// Splits a payload into its place, its item type, and a reader of its content.
+/// Splits a payload into its field path, its item type, and a reader for its content.
 fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
     let mut reader = Reader::new(payload);
     match reader.byte()? {
@@ -131,7 +131,7 @@ fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
     loop {
         let place = &payload[..payload.len() - reader.remaining()];
         let code = reader.byte()?;
-        if Kind::of_code(code).is_none() {
+        if Kind::from_code(code).is_none() {
             return Ok((place, code, reader));
         }
         // One more than the nesting depth of maps, for the item in the innermost map.
@@ -139,7 +139,7 @@ fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
             return Err(DecodeError::NotCanonical("map nesting too deep"));
         }
         depth += 1;
-        field_name(&mut reader)?;
+        read_field_name(&mut reader)?;
     }
 }
 
@@ -147,9 +147,12 @@ fn split(payload: &[u8]) -> Result<(&[u8], u8, Reader<'_>), DecodeError> {
 pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
     let (place, item_type, mut reader) = split(payload)?;
     let content = match item_type {
-        ELEMENT => ItemPayload::Element(text(&mut reader)?),
+        ELEMENT => ItemPayload::Element(read_text(&mut reader)?),
         FLAG => ItemPayload::Flag,
-        TEXT => ItemPayload::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
+        TEXT => ItemPayload::Text(
+            Timestamp::read(&mut reader)?,
+            as_text(read_remaining(&mut reader)?)?,
+        ),
         TOTAL => ItemPayload::Total(ActorTotal::read(&mut reader)?),
         ID_CHUNK => ItemPayload::Idempotency(IdChunk::read(&mut reader)?),
         DEFERRED => ItemPayload::Deferred(Box::new(DeferredRemoval::read(&mut reader)?)),
@@ -175,9 +178,9 @@ pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(split(payload), Ok((_, DEFERRED, _)))
 }
 
-/// Whether a payload is a part of the value that clients see. Idempotency records of counted
-/// operations are not, and may outlive the counter.
-pub(crate) fn is_shown(payload: &[u8]) -> bool {
+/// Whether a payload is part of the client-visible value. Idempotency records are not, and may
+/// outlive their counter.
+pub(crate) fn is_client_visible(payload: &[u8]) -> bool {
     matches!(split(payload), Ok((_, ELEMENT | FLAG | TEXT | TOTAL, _)))
 }
 
@@ -186,21 +189,21 @@ pub(crate) fn is_total(payload: &[u8]) -> bool {
     matches!(split(payload), Ok((_, TOTAL, _)))
 }
 
-/// The fields of a place, from the outermost.
+/// Decodes a field path, outermost field first.
 pub(crate) fn fields(place: &[u8]) -> Result<Vec<(Kind, &str)>, DecodeError> {
     let mut reader = Reader::new(place);
     reader.byte()?;
     let mut fields = Vec::new();
     while !reader.is_empty() {
-        let kind = Kind::of_code(reader.byte()?);
-        let kind = kind.ok_or(DecodeError::NotCanonical("unknown field kind"))?;
-        fields.push((kind, field_name(&mut reader)?));
+        let kind = Kind::from_code(reader.byte()?)
+            .ok_or(DecodeError::NotCanonical("unknown field kind"))?;
+        fields.push((kind, read_field_name(&mut reader)?));
     }
     Ok(fields)
 }
 
-/// A place as text for error messages.
-pub(crate) fn named(place: &[u8]) -> Result<String, DecodeError> {
+/// Formats a field path for error messages.
+pub(crate) fn format_path(place: &[u8]) -> Result<String, DecodeError> {
     let fields = fields(place)?;
     let names = fields.iter().map(|(kind, name)| format!("{name}_{kind}"));
     Ok(if fields.is_empty() {
@@ -210,14 +213,14 @@ pub(crate) fn named(place: &[u8]) -> Result<String, DecodeError> {
     })
 }
 
-fn field_name<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
-    match text(reader)? {
+fn read_field_name<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
+    match read_text(reader)? {
         "" => Err(DecodeError::NotCanonical("empty field name")),
         name => Ok(name),
     }
 }
 
-fn rest<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
+fn read_remaining<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     reader.bytes(reader.remaining() as u64)
 }
 
@@ -239,8 +242,10 @@ impl DeferredRemoval {
         for _ in 0..count {
             let len = reader.varint()?;
             let target = reader.bytes(len)?;
-            let is_next = |last: &Bytes| last[..] < *target && !target.starts_with(last);
-            if !targets.last().is_none_or(is_next) {
+            if targets
+                .last()
+                .is_some_and(|last| last[..] >= *target || target.starts_with(last))
+            {
                 return Err(DecodeError::NotCanonical("targets out of order"));
             }
             targets.push(Bytes::copy_from_slice(target));

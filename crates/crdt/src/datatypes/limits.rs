@@ -1,5 +1,5 @@
-//! The three budgets of a counter, set or map: the value that clients see, the totals of its
-//! counters, and operation ids. Only client writes that add something are checked.
+//! The three size budgets of a counter, set or map: the visible value, counter totals, and
+//! operation ids. Only client writes that add data are checked.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ pub(super) struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     /// Returns `None` for metadata.
-    pub(super) fn of(item: &Item<'a>) -> Option<Self> {
+    pub(super) fn from_item(item: &Item<'a>) -> Option<Self> {
         match item.content {
             ItemPayload::Element(element) => Some(Entry {
                 element,
@@ -61,13 +61,13 @@ impl<'a> Entry<'a> {
         Entry {
             place,
             element: "",
-            // The first byte of a place is the format.
+            // Exclude the format byte at the start of the path.
             bytes: place.len() - 1 + content_bytes,
         }
     }
 }
 
-/// The size of the value that clients see.
+/// The size of the client-visible value.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct VisibleSize {
     pub(super) items: usize,
@@ -76,7 +76,7 @@ pub(super) struct VisibleSize {
 
 impl VisibleSize {
     /// Returns the size after a write that removes and adds these entries.
-    pub(super) fn of(view: &View<'_>, removed: &DotSet, added: &[Entry<'_>]) -> Self {
+    pub(super) fn after_write(view: &View<'_>, removed: &DotSet, added: &[Entry<'_>]) -> Self {
         let removals = view.removals();
         let kept = view.items.iter().filter_map(|(sibling, item)| {
             let dot = sibling.range.dot;
@@ -84,12 +84,12 @@ impl VisibleSize {
                 ItemPayload::Total(total) => {
                     view.counters[item.place].is_removed(total.first_dot(dot), dot.counter)
                 }
-                _ => removals.take(sibling),
+                _ => removals.removes(sibling),
             };
             if is_hidden || removed.contains(dot) {
                 return None;
             }
-            Entry::of(item)
+            Entry::from_item(item)
         });
         let mut distinct = BTreeMap::new();
         for entry in kept.chain(added.iter().copied()) {
@@ -121,7 +121,10 @@ pub(super) fn check_visible_size(
     added: &[Entry<'_>],
     limits: Limits,
 ) -> Result<(), WriteError> {
-    let existing = view.items.iter().filter_map(|(_, item)| Entry::of(item));
+    let existing = view
+        .items
+        .iter()
+        .filter_map(|(_, item)| Entry::from_item(item));
     let mut upper_bound = VisibleSize::default();
     for entry in existing.chain(added.iter().copied()) {
         upper_bound.add(entry);
@@ -130,8 +133,8 @@ pub(super) fn check_visible_size(
         return Ok(());
     }
 
-    let before = VisibleSize::of(view, &DotSet::new(), &[]);
-    let after = VisibleSize::of(view, removed, added);
+    let before = VisibleSize::after_write(view, &DotSet::new(), &[]);
+    let after = VisibleSize::after_write(view, removed, added);
     if after.items > limits.items_max.max(before.items) {
         return Err(WriteError::TooMany {
             count: after.items,
@@ -166,11 +169,11 @@ pub(super) fn check_totals(view: &View<'_>, limit: usize) -> Result<(), WriteErr
     Ok(())
 }
 
-/// Adds the oldest expired chunks to `removed`, if the ids exceed their budget. Returns whether the
-/// others fit.
+/// Adds the oldest expired chunks to `removed` if the ids exceed their budget. Returns whether the
+/// remaining chunks fit.
 ///
 /// # Errors
-/// If the ids that must be retained exceed it by themselves.
+/// If the ids that must be retained exceed the budget on their own.
 pub(super) fn evict_ids(
     view: &View<'_>,
     limit: usize,
@@ -186,13 +189,13 @@ pub(super) fn evict_ids(
     if size <= limit {
         return Ok(true);
     }
-    let census = IdCensus::of(view.counters.values(), now_ms)?;
+    let census = IdCensus::scan(view.counters.values(), now_ms)?;
     if census.retained_bytes > limit {
         let size = census.retained_bytes;
         return Err(WriteError::TooManyIds { size, limit });
     }
 
-    // Free an eighth of the budget, so that the next writes need no census.
+    // Free an eighth of the budget, so that the next writes can skip the scan.
     let target = limit - limit / 8;
     let mut evicted = Vec::new();
     for (_, item) in census.expired {
@@ -212,7 +215,7 @@ pub(super) fn expired_chunks(view: &View<'_>, now_ms: u64) -> Result<DotSet, Dec
         .counters
         .values()
         .filter(|counter| counter.sum_of_totals().is_none());
-    let census = IdCensus::of(removed, now_ms)?;
+    let census = IdCensus::scan(removed, now_ms)?;
     Ok(census.expired.iter().map(|(_, item)| item.range).collect())
 }
 
@@ -224,7 +227,7 @@ struct IdCensus<'a> {
 }
 
 impl<'a> IdCensus<'a> {
-    fn of(
+    fn scan(
         counters: impl Iterator<Item = &'a Counter<'a>>,
         now_ms: u64,
     ) -> Result<Self, DecodeError> {
@@ -235,7 +238,7 @@ impl<'a> IdCensus<'a> {
                 let records = chunk.records()?;
                 let count = records
                     .iter()
-                    .filter(|record| retained.has(item.range.dot.actor, record))
+                    .filter(|record| retained.contains(item.range.dot.actor, record))
                     .count();
                 if count == 0 {
                     let until_ms = records.iter().map(|record| record.until_ms).max();

@@ -42,7 +42,7 @@ use index::DataTypeIndex;
 use view::View;
 use visible::{expiry_of, items, unexpired};
 
-/// The rules of CRDTs of this kind.
+/// The [`ValueSemantics`] of counters, sets and maps.
 #[derive(Debug)]
 pub(crate) struct DataType(pub(crate) Kind);
 
@@ -50,14 +50,17 @@ impl ValueSemantics for DataType {
     fn properties(&self) -> KindProperties {
         KindProperties {
             has_items: true,
-            ..KindProperties::plain(self.0.name())
+            ..KindProperties::with_defaults(self.0.name())
         }
     }
 
     fn supports(&self, action: &Action) -> bool {
         match action {
             Action::Put(_) => false,
-            Action::Change(change) => change.operations.iter().all(|one| one.is_for(self.0)),
+            Action::Change(change) => change
+                .operations
+                .iter()
+                .all(|operation| operation.applies_to(self.0)),
             _ => true,
         }
     }
@@ -68,7 +71,8 @@ impl ValueSemantics for DataType {
         inputs: WriteContext<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, WriteError> {
-        let (kind, context) = (self.0, write.context.as_ref());
+        let kind = self.0;
+        let context = write.context.as_ref();
         match &write.action {
             Action::Change(operations) => apply(kind, operations, context, inputs, next_dot),
             Action::Delete => {
@@ -132,13 +136,13 @@ impl ValueSemantics for DataType {
         new: ExpiryUpdate,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        let shown = unexpired(record, now_ms);
-        Ok(items(&shown).iter().all(|(_, end)| new.keeps(*end)))
+        let visible = unexpired(record, now_ms);
+        Ok(items(&visible).iter().all(|(_, end)| new.is_noop_for(*end)))
     }
 
     fn was_counted(&self, record: &Record, id: OpId, now_ms: u64) -> Result<bool, DecodeError> {
         Ok(change::was_counted(
-            &View::of(&unexpired(record, now_ms))?,
+            &View::decode(&unexpired(record, now_ms))?,
             id,
         ))
     }
@@ -148,13 +152,13 @@ impl ValueSemantics for DataType {
         if self.0 == Kind::Counter {
             return None;
         }
-        Some(Box::new(DataTypeIndex::of(self.0, record)?))
+        Some(Box::new(DataTypeIndex::build(self.0, record)?))
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
         let mut obsolete = obsolete(record, true, now_ms).unwrap_or_default();
         if matches!(self.has_value(record, 0), Ok(false)) {
-            // An expiry time is left from a value that was deleted before it could expire.
+            // A value that was deleted before it expired leaves its expiry time behind.
             for expiry in record.expiries() {
                 obsolete.insert_range(expiry.range);
             }
@@ -163,7 +167,7 @@ impl ValueSemantics for DataType {
     }
 }
 
-/// The format of the items of all CRDTs.
+/// The payload format of counters, sets and maps.
 pub(crate) struct ItemFormat;
 
 impl Format for ItemFormat {

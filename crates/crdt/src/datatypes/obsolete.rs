@@ -12,19 +12,18 @@ use crate::datatypes::item::{DeferredRemoval, ItemPayload};
 use crate::datatypes::targets::covers;
 use crate::datatypes::view::View;
 
-/// The dots of the items that are no longer needed, because a deferred removal has removed them.
-/// The caller sends them to the other replicas as a removal.
+/// Returns the dots of the items that a deferred removal has made obsolete. The caller replicates
+/// them as tombstones.
 ///
-/// With `agreed`, the result also contains the deferred removals themselves, and the idempotency
-/// records of operations that need not be remembered any more. Set it only if all primaries of all
-/// live layouts durably hold exactly the live dots of this record. Otherwise another primary may
-/// still have an item that a deferred removal has to remove, or may have counted one of these
-/// operations too.
+/// If `agreed`, the result also contains the deferred removals themselves, and idempotency records
+/// that are no longer needed. Pass `true` only if all primaries of all live layouts durably hold
+/// exactly the live dots of this record. Otherwise another primary may still have an item that a
+/// deferred removal must remove, or may have counted one of these operations too.
 ///
 /// # Errors
-/// If the record is not one of a CRDT.
+/// If the record is not a valid counter, set or map.
 pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, DecodeError> {
-    let view = View::of(record)?;
+    let view = View::decode(record)?;
     let removals = view.removals();
     let reduced = reduced_totals(&view, None);
     let mut retained = BTreeMap::new();
@@ -38,19 +37,21 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
         let dot = sibling.range.dot;
         let is_obsolete = match &item.content {
             ItemPayload::Total(total) => {
-                let (began, sum) = total.sum_at(dot)?;
+                let (began, sum) = total.id_and_version(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
             ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) if !agreed => false,
             ItemPayload::Idempotency(chunk) => {
                 let retained = &retained[item.place];
                 let records = chunk.records()?;
-                !records.iter().any(|it| retained.has(dot.actor, it))
+                !records
+                    .iter()
+                    .any(|entry| retained.contains(dot.actor, entry))
             }
             ItemPayload::Deferred(removal) => {
-                removal.until_ms <= now_ms && !names_any(removal, &reduced)
+                removal.until_ms <= now_ms && !removes_from_any(removal, &reduced)
             }
-            _ => removals.take(sibling),
+            _ => removals.removes(sibling),
         };
         if is_obsolete {
             obsolete.insert_range(sibling.range);
@@ -59,13 +60,13 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     Ok(obsolete)
 }
 
-/// The oldest deferred removals for which the record has no room, and the items that they hide.
-/// Clients see the same value without them. But if an actor has added to a removed total meanwhile,
-/// all of this total counts when it arrives. A removal stays if it `awaits_items` that its client
-/// has seen, or if it reduces a total further than the `new` removal does.
+/// Returns the oldest deferred removals that exceed the retention budget, and the items that they
+/// hide. Evicting them does not change the visible value. However, if an actor has since
+/// incremented a removed total, that total counts in full when it arrives. A removal is kept if it
+/// still `awaits_items` that its client observed, or if it reduces a total further than `new` does.
 ///
 /// # Errors
-/// If the record is not one of a CRDT.
+/// If the record is not a valid counter, set or map.
 pub(crate) fn oldest_removals(
     record: &Record,
     view: &View<'_>,
@@ -75,12 +76,12 @@ pub(crate) fn oldest_removals(
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
     let reduced = reduced_totals(view, Some(new));
-    let mut room = RetentionBudget::DEFERRED_REMOVALS;
+    let mut budget = RetentionBudget::DEFERRED_REMOVALS;
     let mut oldest = DotSet::new();
     for (sibling, removal) in removals {
-        if !room.take(sibling.payload.len())
+        if !budget.take(sibling.payload.len())
             && !awaits_items(&removal.context)
-            && !names_any(removal, &reduced)
+            && !removes_from_any(removal, &reduced)
         {
             oldest.insert_range(sibling.range);
         }
@@ -91,8 +92,8 @@ pub(crate) fn oldest_removals(
     Ok(oldest)
 }
 
-/// The totals that deferred removals have removed only in part, except those of which a `new`
-/// removal takes at least as much.
+/// Returns the totals that deferred removals have only partly removed, except those from which
+/// `new` removes at least as much.
 fn reduced_totals(view: &View<'_>, new: Option<&DeferredRemoval>) -> BTreeSet<Dot> {
     let mut reduced = BTreeSet::new();
     for (place, counter) in &view.counters {
@@ -110,7 +111,10 @@ fn reduced_totals(view: &View<'_>, new: Option<&DeferredRemoval>) -> BTreeSet<Do
     reduced
 }
 
-fn names_any(removal: &DeferredRemoval, totals: &BTreeSet<Dot>) -> bool {
-    let mut sums = removal.context.sums.iter();
-    sums.any(|(began, _)| totals.contains(&began))
+fn removes_from_any(removal: &DeferredRemoval, totals: &BTreeSet<Dot>) -> bool {
+    removal
+        .context
+        .sums
+        .iter()
+        .any(|(began, _)| totals.contains(&began))
 }

@@ -11,9 +11,8 @@ pub(crate) fn normalized(mut targets: Vec<Bytes>) -> Vec<Bytes> {
 
 /// Whether a payload begins with one of these prefixes, which must come from [`normalized`].
 pub(crate) fn covers(targets: &[Bytes], payload: &[u8]) -> bool {
-    // The last target that is not above the payload is the only candidate. A target between a
-    // prefix of the payload and the payload would begin with that prefix, so [`normalized`] has
-    // dropped it.
+    // The only candidate is the greatest target <= payload. Any target between a matching prefix
+    // and the payload would itself start with that prefix, so `normalized` would have dropped it.
     let up_to = targets.partition_point(|target| target[..] <= *payload);
     up_to > 0 && payload.starts_with(&targets[up_to - 1])
 }
@@ -23,9 +22,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_is_found_by_its_prefix() {
-        let of = |all: &[&'static str]| normalized(all.iter().map(|t| Bytes::from(*t)).collect());
-        let targets = of(&["b", "abc", "ab", "ab", "abd", "d"]);
+    fn covers_matches_payloads_by_prefix() {
+        let targets = normalized(
+            ["b", "abc", "ab", "ab", "abd", "d"]
+                .map(Bytes::from)
+                .to_vec(),
+        );
         assert_eq!(targets, ["ab", "b", "d"]);
         for (payload, is_covered) in [
             ("ab", true),

@@ -12,7 +12,7 @@ use crate::datatypes::item::id_chunk;
 
 /// See [`ValueSemantics::trim`](crate::ValueSemantics::trim).
 pub(super) fn trim(delta: &mut Record, own: &Record) -> Omission {
-    // Per total whose open chunk was found: its newest omitted chunk.
+    // Maps each total whose open chunk has been seen to its newest omitted chunk.
     let mut dependencies: BTreeMap<Dot, Option<Dot>> = BTreeMap::new();
     let mut omitted = Vec::new();
     let mut kept = Vec::new();

@@ -12,16 +12,16 @@ use crate::datatypes::targets::covers;
 
 pub(crate) struct View<'a> {
     pub(crate) items: Vec<(&'a Sibling, Item<'a>)>,
-    /// The counters by their places.
+    /// The counters, keyed by field path.
     pub(crate) counters: BTreeMap<&'a [u8], Counter<'a>>,
 }
 
 impl<'a> View<'a> {
-    pub(crate) fn of(record: &'a Record) -> Result<Self, DecodeError> {
-        View::of_siblings(record.live().iter())
+    pub(crate) fn decode(record: &'a Record) -> Result<Self, DecodeError> {
+        View::from_siblings(record.live().iter())
     }
 
-    pub(crate) fn of_siblings(
+    pub(crate) fn from_siblings(
         siblings: impl Iterator<Item = &'a Sibling>,
     ) -> Result<Self, DecodeError> {
         let mut items = Vec::with_capacity(siblings.size_hint().0);
@@ -32,25 +32,28 @@ impl<'a> View<'a> {
             items,
             counters: BTreeMap::new(),
         };
-        view.counters = view.count()?;
+        view.counters = view.build_counters()?;
         Ok(view)
     }
 
-    /// The deferred removals, with their live values.
+    /// Returns the deferred removals, each with the sibling that stores it.
     pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &DeferredRemoval)> {
-        let items = self.items.iter();
-        let deferred = items.filter_map(|(sibling, item)| match &item.content {
-            ItemPayload::Deferred(deferred) => Some((*sibling, &**deferred)),
-            _ => None,
-        });
-        deferred.collect()
+        self.items
+            .iter()
+            .filter_map(|(sibling, item)| match &item.content {
+                ItemPayload::Deferred(deferred) => Some((*sibling, &**deferred)),
+                _ => None,
+            })
+            .collect()
     }
 
-    /// The deferred removals, indexed to look up many items.
+    /// Indexes the deferred removals for repeated lookups.
     pub(crate) fn removals(&self) -> RemovalIndex<'_> {
         let all: Vec<&DeferredRemoval> = self.deferred().into_iter().map(|(_, r)| r).collect();
         let mut dots = DotSet::new();
-        all.iter().for_each(|r| _ = dots.join(&r.context.dots));
+        for removal in &all {
+            dots.join(&removal.context.dots);
+        }
         RemovalIndex { all, dots }
     }
 
@@ -66,7 +69,7 @@ impl<'a> View<'a> {
         timestamps.max().unwrap_or_default()
     }
 
-    fn count(&self) -> Result<BTreeMap<&'a [u8], Counter<'a>>, DecodeError> {
+    fn build_counters(&self) -> Result<BTreeMap<&'a [u8], Counter<'a>>, DecodeError> {
         let mut counters: BTreeMap<&[u8], Counter<'_>> = BTreeMap::new();
         let mut resets = Vec::new();
         for (_, removal) in self.deferred() {
@@ -79,9 +82,9 @@ impl<'a> View<'a> {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
                 ItemPayload::Total(total) => {
-                    let (began, sum) = total.sum_at(dot)?;
+                    let (began, sum) = total.id_and_version(dot)?;
                     let counter = counters.entry(item.place).or_default();
-                    counter.totals.note(began, sum);
+                    counter.totals.insert_if_newer(began, sum);
                     counter.total_items.push((sibling, *total));
                     (counter, began)
                 }
@@ -92,7 +95,8 @@ impl<'a> View<'a> {
                 }
                 _ => continue,
             };
-            // All items of a total have the same place, so the first one decides.
+            // All items of a total have the same path, so each reset is checked against the first
+            // only.
             let first = resets.partition_point(|(total, _)| *total < began);
             let resets_of_total = resets[first..]
                 .iter_mut()
@@ -100,7 +104,7 @@ impl<'a> View<'a> {
                 .map_while(|(_, reset)| reset.take());
             for (targets, sum) in resets_of_total {
                 if covers(targets, &sibling.payload) {
-                    counter.removed.note(began, sum);
+                    counter.removed.insert_if_newer(began, sum);
                 }
             }
         }
@@ -108,7 +112,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The deferred removals of a value, indexed to look up many items.
+/// A value's deferred removals, indexed for repeated lookups.
 pub(crate) struct RemovalIndex<'v> {
     all: Vec<&'v DeferredRemoval>,
     /// The union of the dots of all removals. Most live items are not in it, so one lookup is
@@ -117,13 +121,13 @@ pub(crate) struct RemovalIndex<'v> {
 }
 
 impl RemovalIndex<'_> {
-    /// Whether a removal removes this item. Do not call it for a total: a removal may remove only a
-    /// part of a total, which [`Counter`] computes.
-    pub(crate) fn take(&self, sibling: &Sibling) -> bool {
+    /// Whether a deferred removal covers this item. Not valid for totals, which can be partly
+    /// removed; [`Counter`] handles those.
+    pub(crate) fn removes(&self, sibling: &Sibling) -> bool {
         let dot = sibling.range.dot;
-        let takes = |r: &&DeferredRemoval| {
-            r.context.dots.contains(dot) && covers(&r.targets, &sibling.payload)
-        };
-        self.dots.contains(dot) && self.all.iter().any(takes)
+        self.dots.contains(dot)
+            && self.all.iter().any(|removal| {
+                removal.context.dots.contains(dot) && covers(&removal.targets, &sibling.payload)
+            })
     }
 }

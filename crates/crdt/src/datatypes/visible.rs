@@ -6,36 +6,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{CrdtExpiry, latest_end};
+use crate::base::expiry::{CrdtExpiry, latest_expiry_ms};
 use crate::base::field::{Field, Kind};
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
-use crate::datatypes::item::{ItemPayload, fields, is_shown};
+use crate::datatypes::item::{ItemPayload, fields, is_client_visible};
 use crate::datatypes::obsolete::obsolete;
 use crate::datatypes::view::View;
 
-/// The value that a record shows in a bucket of this kind. `None` if nothing was written, or if
-/// everything was removed. An empty set or map is therefore absent. A counter that was counted
-/// down to 0 is present.
+/// Materializes the value of a record. Returns `None` if nothing was written or everything was
+/// removed, so an empty set or map is absent. A counter that was decremented to 0 is present.
 ///
 /// # Errors
-/// If the record does not belong to such a bucket.
+/// If the record does not hold a value of this kind.
 pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeError> {
-    let view = View::of(record)?;
+    let view = View::decode(record)?;
     let removals = view.removals();
     let mut value = None;
     let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
     let mut registers: BTreeMap<&[u8], (Timestamp, Dot, &str)> = BTreeMap::new();
     for (sibling, item) in &view.items {
-        let is_shown = || !removals.take(sibling);
         match &item.content {
-            ItemPayload::Element(element) if is_shown() => {
+            ItemPayload::Element(element) if !removals.removes(sibling) => {
                 sets.entry(item.place).or_default().push(*element);
             }
-            ItemPayload::Flag if is_shown() => {
-                at(&mut value, kind, item.place, Kind::Flag)?;
+            ItemPayload::Flag if !removals.removes(sibling) => {
+                get_or_insert_nested(&mut value, kind, item.place, Kind::Flag)?;
             }
-            ItemPayload::Text(timestamp, text) if is_shown() => {
+            ItemPayload::Text(timestamp, text) if !removals.removes(sibling) => {
                 let written = (*timestamp, sibling.range.dot, *text);
                 let latest = registers.entry(item.place).or_insert(written);
                 *latest = written.max(*latest);
@@ -45,21 +43,20 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
     }
     for (place, elements) in sets {
         let elements = elements.into_iter().map(str::to_owned).collect();
-        *at(&mut value, kind, place, Kind::Set)? = Value::Set(elements);
+        *get_or_insert_nested(&mut value, kind, place, Kind::Set)? = Value::Set(elements);
     }
     for (place, (_, _, text)) in registers {
-        let register = at(&mut value, kind, place, Kind::Register)?;
+        let register = get_or_insert_nested(&mut value, kind, place, Kind::Register)?;
         *register = Value::Register(text.to_owned());
     }
     for (place, counter) in &view.counters {
         if let Some(total) = counter.value()? {
-            *at(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
+            *get_or_insert_nested(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
         }
     }
     Ok(value)
 }
 
-/// An empty value of this kind.
 fn empty(kind: Kind) -> Value {
     match kind {
         Kind::Counter => Value::Counter(0),
@@ -70,35 +67,35 @@ fn empty(kind: Kind) -> Value {
     }
 }
 
-/// Returns the value at a place in the value of a bucket. Creates it if it does not exist.
-fn at<'v>(
+/// Returns the nested value at a field path, and creates it if it does not exist.
+fn get_or_insert_nested<'v>(
     value: &'v mut Option<Value>,
     bucket: Kind,
     place: &[u8],
-    wanted: Kind,
+    expected: Kind,
 ) -> Result<&'v mut Value, DecodeError> {
     let fields = fields(place)?;
-    if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
+    if fields.last().map_or(bucket, |(kind, _)| *kind) != expected {
         return Err(DecodeError::NotCanonical("value type mismatch"));
     }
-    let mut at = value.get_or_insert_with(|| empty(bucket));
+    let mut current = value.get_or_insert_with(|| empty(bucket));
     for (kind, name) in fields {
-        let Value::Map(within) = at else {
+        let Value::Map(children) = current else {
             return Err(DecodeError::NotCanonical("field in a non-map value"));
         };
         let field =
             Field::new(name, kind).map_err(|_| DecodeError::NotCanonical("field name too long"))?;
-        at = within.entry(field).or_insert_with(|| empty(kind));
+        current = children.entry(field).or_insert_with(|| empty(kind));
     }
-    Ok(at)
+    Ok(current)
 }
 
-/// The context of a response that shows this record.
+/// Returns the causal context for a response that contains this record.
 ///
 /// # Errors
 /// If the record does not belong to a counter, set or map.
 pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
-    let view = View::of(record)?;
+    let view = View::decode(record)?;
     let removals = view.removals();
     let mut context = CausalContext::default();
     for (sibling, item) in &view.items {
@@ -106,13 +103,13 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
             // These items are not visible to the client.
             ItemPayload::Idempotency(_) | ItemPayload::Deferred(_) => continue,
             ItemPayload::Total(total) => {
-                let (began, sum) = total.sum_at(sibling.range.dot)?;
+                let (began, sum) = total.id_and_version(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
-                    context.sums.note(began, sum);
+                    context.sums.insert_if_newer(began, sum);
                 }
                 continue;
             }
-            _ if removals.take(sibling) => continue,
+            _ if removals.removes(sibling) => continue,
             ItemPayload::Text(timestamp, _) => {
                 context.latest = context.latest.max(*timestamp);
             }
@@ -123,16 +120,15 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
     Ok(context)
 }
 
-/// The items of a CRDT that clients see, and when each of them expires, in milliseconds
-/// since the Unix epoch. `None` for an item that does not expire. Usually, all have the same
-/// expiry time.
+/// Returns the visible items of a CRDT, each with its expiry time in milliseconds since the Unix
+/// epoch, or `None` if it never expires. Usually all items have the same expiry time.
 pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
     // A removal may have arrived before the items that it removes.
     let removed = obsolete(record, false, 0).unwrap_or_default();
-    let items = record
+    record
         .ends()
-        .filter(|(item, _)| is_shown(&item.payload) && !removed.contains(item.range.dot));
-    items.collect()
+        .filter(|(item, _)| is_client_visible(&item.payload) && !removed.contains(item.range.dot))
+        .collect()
 }
 
 /// When the CRDT in this record expires.
@@ -141,16 +137,16 @@ pub(crate) fn expiry_of(record: &Record) -> CrdtExpiry {
         return CrdtExpiry::default();
     }
     let items = items(record);
-    let ends = || items.iter().map(|(_, end)| *end);
-    CrdtExpiry::new(latest_end(ends()), ends())
+    let ends = items.iter().map(|(_, end)| *end);
+    CrdtExpiry::new(latest_expiry_ms(ends.clone()), ends)
 }
 
-/// The part of a CRDT's record that has not expired at the time `now_ms`.
+/// Returns the record without the items that have expired at `now_ms`.
 pub(crate) fn unexpired(record: &Record, now_ms: u64) -> Cow<'_, Record> {
     let expired: DotSet = record.expired(now_ms).map(|range| range.dot).collect();
-    let mut shown = Cow::Borrowed(record);
+    let mut visible = Cow::Borrowed(record);
     if !expired.is_empty() {
-        shown.to_mut().drop_values(&expired);
+        visible.to_mut().drop_values(&expired);
     }
-    shown
+    visible
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_causal::{Dot, Sibling};
 use quorate_redis::{Decimal, Score};
 
-use super::item::{IncrementTotal, IncrementValue, score_in};
+use super::item::{IncrementTotal, IncrementValue, decode_score};
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::{TotalVersion, TotalVersions};
 
@@ -30,54 +30,65 @@ pub(super) struct StoredTotal<'a> {
     pub(super) added: IncrementTotal<'a>,
 }
 
-/// A number that identifies a set of dots, whatever their order.
+/// Returns an order-independent hash of a set of dots.
 pub(super) fn fingerprint(dots: impl Iterator<Item = Dot>) -> u64 {
-    // The last step of SplitMix64 (Steele, Lea and Flood, 2014) makes sums of counters differ.
-    let mix = |x: u64| {
-        let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
-    };
-    let actor = |dot: Dot| (dot.actor.0 >> 64) as u64 ^ dot.actor.0 as u64;
-    let mixed = dots.map(|dot| mix(actor(dot) ^ mix(dot.counter)));
-    mixed.fold(0, u64::wrapping_add)
+    dots.map(|dot| {
+        let actor = (dot.actor.0 >> 64) as u64 ^ dot.actor.0 as u64;
+        mix_bits(actor ^ mix_bits(dot.counter))
+    })
+    .fold(0, u64::wrapping_add)
+}
+
+/// The SplitMix64 finalizer (Steele, Lea and Flood, 2014). It keeps counters with equal sums from
+/// colliding.
+fn mix_bits(x: u64) -> u64 {
+    let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ (x >> 31)
 }
 
 impl<'a> Cell<'a> {
-    /// Notes a text, unless a later one is known. A removal has deleted the texts that it has seen,
-    /// so it loses against every text that is left.
+    /// Records an assignment, unless a later one is known. A field removal has already deleted the
+    /// assignments that it observed, so it loses to every remaining one.
     pub(super) fn assign(&mut self, new: Assignment<'a>) {
-        let order =
-            |one: &Assignment<'_>| (one.text.is_some(), one.timestamp, one.sibling.range.dot);
+        let order = |assignment: &Assignment<'_>| {
+            (
+                assignment.text.is_some(),
+                assignment.timestamp,
+                assignment.sibling.range.dot,
+            )
+        };
         if self.assigned.is_none_or(|old| order(&old) < order(&new)) {
             self.assigned = Some(new);
         }
     }
 
-    /// Notes a version of a total, unless a later one is known.
+    /// Records a version of a total, unless a later one is known.
     pub(super) fn add(&mut self, sum: StoredTotal<'a>) {
         let dot = sum.sibling.range.dot;
-        let (counter, through) = (sum.added.began, dot.counter);
+        let counter = sum.added.began;
+        let through = dot.counter;
         let began = Dot { counter, ..dot };
-        self.totals.note(began, TotalVersion { through, sum });
+        self.totals
+            .insert_if_newer(began, TotalVersion { through, sum });
     }
 
-    /// The increments to the latest string, in actor order.
+    /// Returns the totals that apply to the latest assignment, in actor order.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         let timestamp = self.assigned_at();
         let sums = self.totals.iter().map(|(_, latest)| latest.sum);
-        sums.filter(move |one| one.added.base >= timestamp)
+        sums.filter(move |total| total.added.base >= timestamp)
     }
 
     fn assigned_at(&self) -> Timestamp {
         self.assigned
-            .map_or(Timestamp::default(), |one| one.timestamp)
+            .map_or(Timestamp::default(), |assignment| assignment.timestamp)
     }
 
     /// Whether the assignment with this dot is the latest one.
     pub(super) fn has_assignment(&self, dot: Dot) -> bool {
         self.assigned
-            .is_some_and(|one| one.sibling.range.dot == dot)
+            .is_some_and(|assignment| assignment.sibling.range.dot == dot)
     }
 
     /// Whether the total with this dot is among [`Cell::totals`], in logarithmic time.
@@ -87,14 +98,18 @@ impl<'a> Cell<'a> {
             ..dot
         };
         let latest = self.totals.get(began);
-        total.base >= self.assigned_at() && latest.is_some_and(|one| one.through == dot.counter)
+        total.base >= self.assigned_at()
+            && latest.is_some_and(|version| version.through == dot.counter)
     }
 
-    /// The dots of the items that make up what clients see.
+    /// Returns the dots of the items that make up the visible value.
     pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
-        let text = self.assigned.filter(|one| one.text.is_some());
-        let text = text.into_iter().map(|one| one.sibling);
-        let siblings = text.chain(self.totals().map(|one| one.sibling));
+        let text = self
+            .assigned
+            .filter(|assignment| assignment.text.is_some())
+            .into_iter()
+            .map(|assignment| assignment.sibling);
+        let siblings = text.chain(self.totals().map(|total| total.sibling));
         siblings.map(|sibling| sibling.range.dot)
     }
 
@@ -108,7 +123,7 @@ impl<'a> Cell<'a> {
             let bytes = assigned.text?;
             Some(assigned.sibling.payload.slice_ref(bytes))
         });
-        let sums = self.totals().filter_map(|one| match one.added.amount {
+        let sums = self.totals().filter_map(|total| match total.added.amount {
             IncrementValue::Decimal(sum) => Some(sum),
             IncrementValue::Score { .. } => None,
         });
@@ -117,7 +132,7 @@ impl<'a> Cell<'a> {
         };
         match text.as_deref().map_or(Ok(Decimal(0)), Decimal::parse) {
             Ok(start) => Some(start.plus(sum).to_string().into()),
-            // Something else than a number was stored at the same time.
+            // A non-numeric value was assigned concurrently.
             Err(_) => text,
         }
     }
@@ -125,11 +140,13 @@ impl<'a> Cell<'a> {
     /// The client-visible score of a member: the reply to the last increment, unless there were
     /// concurrent ones. In that case totals are added in actor order, so all replicas round alike.
     pub(super) fn score(&self) -> Option<Score> {
-        let mut score = self.assigned.and_then(|one| score_in(one.text?));
-        let mut all = None;
-        for one in self.totals() {
-            if let IncrementValue::Score { sum, result, seen } = one.added.amount {
-                if seen == *all.get_or_insert_with(|| fingerprint(self.dots())) {
+        let mut score = self
+            .assigned
+            .and_then(|assignment| decode_score(assignment.text?));
+        let mut current_fingerprint = None;
+        for total in self.totals() {
+            if let IncrementValue::Score { sum, result, seen } = total.added.amount {
+                if seen == *current_fingerprint.get_or_insert_with(|| fingerprint(self.dots())) {
                     return Some(result);
                 }
                 score = Some(score.unwrap_or_default().plus(sum));

@@ -1,18 +1,18 @@
 //! Epochs: the incarnation numbers of a Redis key. `SET`, `DEL` and the creation of a value each
 //! begin a new one.
 //!
-//! An epoch is the time in milliseconds when it began, followed by a fraction. Each epoch of a key
-//! adds a random step to the fraction. So two regions that begin a value at the same time do not
-//! share its expiry time.
+//! An epoch is a fixed-point number: its start time in milliseconds, plus a fraction. Each new
+//! epoch adds a random step to the fraction, so that values created concurrently in two regions get
+//! different epochs, and do not share an expiry time.
 
-/// The number of bits in the fraction. With them, an epoch takes 9 bytes as a varint.
+/// The number of bits in the fraction. An epoch then takes 9 bytes as a varint.
 const FRACTION_BITS: u32 = 21;
 
-/// The number of different steps. A millisecond has room for at least 128 of them. With less room,
-/// the epochs of a busy key would run ahead of the clock, and beat later writes of other regions.
+/// The number of possible step sizes. At least 128 steps fit into a millisecond. With fewer, a hot
+/// key's epochs would run ahead of the clock and win over later writes from other regions.
 const STEPS: u64 = 1 << 14;
 
-/// An epoch that begins at the time `now_ms`, or later if the clock is behind `latest`.
+/// Returns a new epoch that starts at `now_ms`, or after `latest` if the clock is behind.
 pub(super) fn after(latest: u64, now_ms: u64, random: u16) -> u64 {
     let now = now_ms.saturating_mul(1 << FRACTION_BITS);
     now.max(latest)
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_epoch_is_later_than_the_last_one_whatever_the_clock_says() {
+    fn epochs_increase_even_if_the_clock_goes_back() {
         let first = after(0, 1_000, u16::MAX);
         assert_eq!(began_ms(first), 1_000);
         for now_ms in [0, 1_000, 1_001] {
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn a_millisecond_has_room_for_a_hundred_epochs() {
+    fn hundred_epochs_fit_into_one_millisecond() {
         let last = (0..100).fold(0, |latest, _| after(latest, 1_000, u16::MAX));
         assert_eq!(began_ms(last), 1_000);
     }

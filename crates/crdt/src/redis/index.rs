@@ -18,7 +18,8 @@ use crate::base::index::{CollectionIndex, ItemClass, ItemIndex, ItemKeys, projec
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{Action, Change, NextDot, Write, WriteContext};
 
-/// A view with more stale names is dropped, because this replica only merges and does not use it.
+/// A view with more stale names than this is dropped, because the replica evidently only merges
+/// writes and does not use the view.
 const STALE_NAMES_MAX: usize = 2048;
 
 /// The memory of a view's B-tree entry and allocations, per item, in bytes.
@@ -31,7 +32,7 @@ enum Class {
     Data {
         epoch: u64,
         low_water_mark: u64,
-        /// Whether the items carry an expiry time, which counts if their epoch has none.
+        /// Whether the items carry their own expiry time, which applies if their epoch has none.
         has_end: bool,
         /// See [`RedisValue::type_name`].
         type_name: &'static str,
@@ -48,7 +49,7 @@ impl ItemClass for Class {
         if sibling.is_expiry() {
             return Some(unnamed);
         }
-        let item = Item::of(sibling).ok()?;
+        let item = Item::decode(sibling).ok()?;
         let (type_name, name) = match (item.content, item.content.field()) {
             (RedisItemPayload::DeleteMarker, _) => return Some(unnamed),
             (RedisItemPayload::Element(element), _) => ("set", element),
@@ -90,7 +91,7 @@ struct MaterializedView {
     bytes: usize,
     /// The names for which `value` may differ from the record.
     stale: BTreeSet<Bytes>,
-    /// The size of these names.
+    /// The total size of the stale names, in bytes.
     stale_bytes: usize,
 }
 
@@ -120,18 +121,19 @@ impl CollectionIndex for RedisIndex {
         let Action::Change(batch) = &write.action else {
             return None;
         };
-        let (record, commands) = (inputs.own, commands_of(batch));
+        let record = inputs.own;
+        let commands = commands_of(batch);
         if commands == [&KeyCommand::version()] {
             return None;
         }
         version::check(&commands, record, inputs.limits.tombstones_kept_ms).ok()?;
-        let mut draft = self
+        let mut buffer = self
             .take_view(record, inputs.now_ms)?
             .with_limits(limits(batch.expiry, inputs))
             .with_totals(self.totals_bytes, inputs.limits.totals_bytes_max);
-        let result = run_commands(&mut draft, &commands, inputs);
-        let changes = draft.changes();
-        if changes.is_renewed || changes.has_begun || draft.value().is_none() {
+        let result = run_commands(&mut buffer, &commands, inputs);
+        let changes = buffer.changes();
+        if changes.is_renewed || changes.has_begun || buffer.value().is_none() {
             return None;
         }
 
@@ -142,14 +144,15 @@ impl CollectionIndex for RedisIndex {
             .cloned()
             .collect();
         let projected = self.project(record, &names);
-        let state = State::of(&projected, inputs.now_ms).ok()?;
+        let state = State::decode(&projected, inputs.now_ms).ok()?;
         self.sole_type(&state)?;
         let change = result.ok().map(|change| Change {
-            record: delta(record, &state, &draft, &commands, inputs, next_dot),
+            record: delta(record, &state, &buffer, &commands, inputs, next_dot),
             ..change
         });
         // Undo the commands, because the replica may still reject the write.
-        self.view = MaterializedView::of(draft).map(|view| view.refreshed(&names, &state));
+        self.view =
+            MaterializedView::from_buffer(buffer).map(|view| view.refreshed(&names, &state));
         change
     }
 
@@ -164,9 +167,9 @@ impl CollectionIndex for RedisIndex {
         if !commands.iter().all(KeyCommand::only_reads) {
             return None;
         }
-        let mut draft = self.take_view(record, now_ms)?;
-        let replies = draft.run_some(commands, &mut Budget::for_values(bytes_max));
-        self.view = MaterializedView::of(draft);
+        let mut buffer = self.take_view(record, now_ms)?;
+        let replies = buffer.run_within_budget(commands, &mut Budget::for_values(bytes_max));
+        self.view = MaterializedView::from_buffer(buffer);
         Some(replies)
     }
 
@@ -181,10 +184,10 @@ impl CollectionIndex for RedisIndex {
 }
 
 impl RedisIndex {
-    /// `None` for strings, lists, and values whose data was deleted.
-    pub(super) fn of(record: &Record) -> Option<Self> {
+    /// Builds the index. Returns `None` for strings, lists, and values whose data was deleted.
+    pub(super) fn build(record: &Record) -> Option<Self> {
         Some(RedisIndex {
-            items: ItemIndex::of(record)?,
+            items: ItemIndex::build(record)?,
             totals_bytes: totals_bytes(record.live()),
             view: None,
         })
@@ -199,24 +202,31 @@ impl RedisIndex {
             .map(|view| std::mem::take(&mut view.stale))
             .unwrap_or_default();
         let projected = self.project(record, &stale);
-        let state = State::of(&projected, now_ms).ok()?;
-        let (type_name, end_ms) = (self.sole_type(&state)?, state.end_ms());
+        let state = State::decode(&projected, now_ms).ok()?;
+        let type_name = self.sole_type(&state)?;
+        let end_ms = state.end_ms();
         Some(
             match view.filter(|view| view.value.type_name() == type_name) {
                 Some(view) => {
                     let view = view.refreshed(&stale, &state);
                     ValueBuffer::with_size(Some(view.value), view.bytes, end_ms, now_ms)
                 }
-                None => ValueBuffer::new(State::of(record, now_ms).ok()?.value(), end_ms, now_ms),
+                None => {
+                    ValueBuffer::new(State::decode(record, now_ms).ok()?.value(), end_ms, now_ms)
+                }
             },
         )
     }
 
-    /// The items with these names, all metadata, and from each class the latest item with another
-    /// name. The mutator takes its epoch, low-water mark and timestamp from these representatives.
-    /// Items with the same name decide each other's visibility, so they are included together.
+    /// Projects the record onto the items with these names, all metadata, and the latest other item
+    /// of each class. The mutator derives its epoch, low-water mark and timestamp from those
+    /// representatives. Items with the same name determine each other's visibility, so they are
+    /// included together.
     fn project(&self, record: &Record, names: &BTreeSet<Bytes>) -> Record {
-        let mut dots = BTreeSet::from_iter(names.iter().flat_map(|name| self.items.named(name)));
+        let mut dots: BTreeSet<_> = names
+            .iter()
+            .flat_map(|name| self.items.with_name(name))
+            .collect();
         for (class, members) in self.items.classes() {
             for dot in members {
                 dots.insert(dot);
@@ -224,7 +234,7 @@ impl RedisIndex {
                     .find(dot)
                     .and_then(|sibling| Class::keys_of(sibling)?.name);
                 if let Some(name) = name.filter(|name| !names.contains(name)) {
-                    dots.extend(self.items.named(&name));
+                    dots.extend(self.items.with_name(&name));
                     if class != Class::Metadata {
                         break;
                     }
@@ -240,7 +250,8 @@ impl RedisIndex {
         if projected.current().count() < projected.items.len() {
             return None;
         }
-        let (visible, mut sole_type) = (projected.epochs(), None);
+        let visible = projected.epochs();
+        let mut sole_type = None;
         for (class, _) in self.items.classes() {
             let Class::Data {
                 epoch,
@@ -264,21 +275,21 @@ impl RedisIndex {
 }
 
 impl MaterializedView {
-    fn of(draft: ValueBuffer) -> Option<Self> {
+    fn from_buffer(buffer: ValueBuffer) -> Option<Self> {
         Some(MaterializedView {
-            bytes: draft.bytes(),
-            value: draft.into_value()?,
+            bytes: buffer.bytes(),
+            value: buffer.into_value()?,
             stale: BTreeSet::new(),
             stale_bytes: 0,
         })
     }
 
-    /// Recomputes these names from a projection that includes them.
+    /// Recomputes the entries with these names from a projection that includes them.
     fn refreshed(mut self, names: &BTreeSet<Bytes>, projected: &State<'_>) -> Self {
         for name in names {
             self.bytes -= self.value.remove_item(name);
         }
-        if let Some(part) = projected.part_of_value(|name| names.contains(name)) {
+        if let Some(part) = projected.partial_value(|name| names.contains(name)) {
             self.bytes += part.bytes();
             self.value.insert_items(part);
         }

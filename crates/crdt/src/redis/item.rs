@@ -1,10 +1,9 @@
 //! The storage format of a Redis value: one *item* for each field, element, counter shard or delete
 //! marker.
 //!
-//! Each item belongs to an *epoch* of its key, a number. The epoch is not in the payload but in the
-//! expiry of the sibling, where it names the value ([`ExpiryTime::numbered`]). So all items of an
-//! epoch share its expiry time. The payload has a format (1 byte), the type (1 byte), the
-//! *low-water mark*, and the content.
+//! Each item belongs to an *epoch* of its key. The epoch number is stored in the sibling's expiry,
+//! as the name of the value ([`ExpiryTime::numbered`]), so all items of an epoch share one expiry
+//! time. The payload consists of a format byte, a type byte, the *low-water mark*, and the content.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
@@ -13,12 +12,12 @@ use quorate_redis::{Decimal, Score};
 use super::epoch::began_ms;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::metadata_bytes;
-use crate::base::wire::{put_signed, put_wide, signed, wide};
+use crate::base::wire::{put_i64, put_i128, read_i64, read_i128};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
 pub(crate) const FORMAT: u8 = 2;
 
-/// Less than all other types, so that a merge with a complete copy of the item restores its data.
+/// Sorts before all other types, so that merging with the complete item restores its data.
 const NO_DATA: u8 = 0;
 const DELETE_MARKER: u8 = 1;
 const STRING: u8 = 2;
@@ -36,26 +35,25 @@ const LIST_ELEMENT: u8 = 11;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Item<'a> {
     pub(super) epoch: u64,
-    /// Everything in earlier epochs than this one is gone. The writer of the item knew that. 0 if
-    /// it knew of nothing that is gone.
+    /// The writer knew that all epochs below this one had been deleted. 0 if it knew of no
+    /// deletion.
     pub(super) low_water_mark: u64,
-    /// When the value ended, as far as the writer of the item knew, in milliseconds since the Unix
-    /// epoch. It counts if the expiry time of the epoch is not in the record any more, because the
-    /// item has arrived late.
+    /// The value's expiry time as known to the writer, in milliseconds since the Unix epoch. It
+    /// applies if the item arrives after its epoch's expiry entry has been deleted.
     pub(super) end_ms: Option<u64>,
     pub(super) content: RedisItemPayload<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RedisItemPayload<'a> {
-    /// Nothing but the low-water mark, for example after a delete.
+    /// Carries only the low-water mark, for example after a delete.
     DeleteMarker,
     /// The remnant of an expired item whose data was deleted.
     NoData,
     /// The value of a string.
     String(&'a [u8]),
-    /// A field of a hash with its text, or a member of a sorted set with the bytes of its score.
-    /// `None` if it was removed while nodes were adding to it.
+    /// A hash field with its value, or a sorted set member with its encoded score. The value is
+    /// `None` if a field that had increments was removed.
     Field(Timestamp, FieldName<'a>, Option<&'a [u8]>),
     /// An element of a set.
     Element(&'a [u8]),
@@ -65,22 +63,22 @@ pub(super) enum RedisItemPayload<'a> {
     Total(IncrementTotal<'a>),
 }
 
-/// The name of a field of a hash, or of a member of a sorted set.
+/// The name of a hash field or a sorted set member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct FieldName<'a> {
     pub(super) is_member: bool,
     pub(super) bytes: &'a [u8],
 }
 
-/// The total of one actor (see `base/totals.rs`), and the number to which it belongs.
+/// One actor's [counter shard](crate::base::totals), and the number to which it applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct IncrementTotal<'a> {
     /// `None` for a string.
     pub(super) field: Option<FieldName<'a>>,
-    /// The timestamp of the text to which the actor has added. A text with a later one replaces the
-    /// total.
+    /// The timestamp of the assignment that the actor incremented. A later assignment supersedes
+    /// the total.
     pub(super) base: Timestamp,
-    /// The counter of the dot that began the total.
+    /// The counter of the total's first dot.
     pub(super) began: u64,
     pub(super) amount: IncrementValue,
 }
@@ -88,11 +86,11 @@ pub(super) struct IncrementTotal<'a> {
 /// The sum of the increments in a total.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IncrementValue {
-    /// For a string or a field.
+    /// The sum for a string or a hash field.
     Decimal(Decimal),
-    /// For a member. Doubles round in each step, so a score plus `sum` may differ from the `result`
-    /// that the client of the last increment got. `seen` is the fingerprint of the member's items
-    /// after that increment.
+    /// The sum for a sorted set member. Floating-point addition rounds at each step, so the score
+    /// plus `sum` may differ from the `result` that the last increment returned. `seen` is the
+    /// fingerprint of the member's items after that increment.
     Score {
         sum: Score,
         result: Score,
@@ -100,22 +98,22 @@ pub(super) enum IncrementValue {
     },
 }
 
-/// The text of a member.
-pub(super) fn score_bytes(score: Score) -> [u8; 8] {
+/// Encodes a member's score.
+pub(super) fn encode_score(score: Score) -> [u8; 8] {
     score.get().to_be_bytes()
 }
 
-/// The score in the text of a member.
-pub(super) fn score_in(text: &[u8]) -> Option<Score> {
+/// Decodes the output of [`encode_score`].
+pub(super) fn decode_score(text: &[u8]) -> Option<Score> {
     Score::new(f64::from_be_bytes(text.try_into().ok()?))
 }
 
 fn read_score(reader: &mut Reader<'_>) -> Result<Score, DecodeError> {
-    score_in(reader.bytes(8)?).ok_or(NO_SCORE)
+    decode_score(reader.bytes(8)?).ok_or(NO_SCORE)
 }
 
 impl IncrementValue {
-    /// The total after a later increment.
+    /// Adds a later increment to this total.
     pub(super) fn plus(self, mut later: IncrementValue) -> IncrementValue {
         match (self, &mut later) {
             (IncrementValue::Decimal(before), IncrementValue::Decimal(sum)) => {
@@ -129,7 +127,7 @@ impl IncrementValue {
         later
     }
 
-    /// The type of its item. Whole numbers have their own, because they take 8 bytes less.
+    /// Returns the item's type byte. Integers have a separate type, which saves 8 bytes.
     fn item_type(self) -> u8 {
         match self {
             IncrementValue::Decimal(sum) if sum.0 % Decimal::ONE == 0 => TOTAL,
@@ -141,12 +139,12 @@ impl IncrementValue {
     fn put(self, out: &mut BytesMut) {
         match self {
             IncrementValue::Decimal(sum) if self.item_type() == TOTAL => {
-                put_wide(out, sum.0 / Decimal::ONE)
+                put_i128(out, sum.0 / Decimal::ONE)
             }
-            IncrementValue::Decimal(sum) => put_wide(out, sum.0),
+            IncrementValue::Decimal(sum) => put_i128(out, sum.0),
             IncrementValue::Score { sum, result, seen } => {
-                out.put_slice(&score_bytes(sum));
-                out.put_slice(&score_bytes(result));
+                out.put_slice(&encode_score(sum));
+                out.put_slice(&encode_score(result));
                 put_varint(out, seen);
             }
         }
@@ -154,8 +152,10 @@ impl IncrementValue {
 
     fn read(item_type: u8, reader: &mut Reader<'_>) -> Result<IncrementValue, DecodeError> {
         Ok(match item_type {
-            TOTAL => IncrementValue::Decimal(Decimal(wide(reader)?.wrapping_mul(Decimal::ONE))),
-            TOTAL_WITH_FRACTION => IncrementValue::Decimal(Decimal(wide(reader)?)),
+            TOTAL => {
+                IncrementValue::Decimal(Decimal(read_i128(reader)?.wrapping_mul(Decimal::ONE)))
+            }
+            TOTAL_WITH_FRACTION => IncrementValue::Decimal(Decimal(read_i128(reader)?)),
             _ => IncrementValue::Score {
                 sum: read_score(reader)?,
                 result: read_score(reader)?,
@@ -171,13 +171,13 @@ pub fn is_item(payload: &[u8]) -> bool {
     payload.first() == Some(&FORMAT)
 }
 
-/// Whether a payload is what is left of an expired item whose data was deleted.
+/// Whether a payload is the remnant of an expired item whose data was deleted.
 #[must_use]
 pub fn has_no_data(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, NO_DATA, ..])
 }
 
-/// Whether a payload only says what is gone.
+/// Whether a payload is a delete marker, or marks a removed field or member.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER, ..])
 }
@@ -190,10 +190,11 @@ pub(super) fn is_total(payload: &[u8]) -> bool {
     )
 }
 
-/// The length of the payload of a string without its text. `None` for all other items.
+/// Returns the header length of a string's payload. `None` for all other items.
 pub(super) fn string_header_bytes(payload: &[u8]) -> Option<usize> {
     let mut reader = Reader::new(payload.strip_prefix(&[FORMAT, STRING])?);
-    let (_low_water_mark, _lifetime) = (reader.varint().ok()?, reader.varint().ok()?);
+    let _low_water_mark = reader.varint().ok()?;
+    let _lifetime = reader.varint().ok()?;
     Some(payload.len() - reader.remaining())
 }
 
@@ -230,8 +231,10 @@ impl<'a> Item<'a> {
                 low_water_mark => self.epoch - low_water_mark + 1,
             },
         );
-        let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
-        put_varint(&mut out, self.end_ms.map_or(0, lifetime));
+        let lifetime = self
+            .end_ms
+            .map_or(0, |end_ms| end_ms.saturating_sub(began_ms(self.epoch)) + 1);
+        put_varint(&mut out, lifetime);
         match self.content {
             RedisItemPayload::DeleteMarker | RedisItemPayload::NoData => {}
             RedisItemPayload::String(bytes) | RedisItemPayload::Element(bytes) => {
@@ -244,7 +247,7 @@ impl<'a> Item<'a> {
                 out.put_slice(text.unwrap_or_default());
             }
             RedisItemPayload::ListElement(position, element) => {
-                put_signed(&mut out, position);
+                put_i64(&mut out, position);
                 out.put_slice(element);
             }
             RedisItemPayload::Total(added) => {
@@ -259,55 +262,57 @@ impl<'a> Item<'a> {
         out.freeze()
     }
 
-    /// Most timestamps are slightly later than their epoch.
+    /// Encodes a timestamp relative to the epoch's start, because the two are usually close.
     fn put_timestamp(&self, out: &mut BytesMut, timestamp: Timestamp) {
-        put_signed(out, timestamp.ms.wrapping_sub(began_ms(self.epoch)) as i64);
+        put_i64(out, timestamp.ms.wrapping_sub(began_ms(self.epoch)) as i64);
         put_varint(out, timestamp.tick);
     }
 
-    pub(super) fn of(sibling: &'a Sibling) -> Result<Self, DecodeError> {
+    pub(super) fn decode(sibling: &'a Sibling) -> Result<Self, DecodeError> {
         let epoch = epoch_of(sibling)?;
         let mut reader = Reader::new(&sibling.payload);
         match reader.byte()? {
             FORMAT => {}
             format => return Err(DecodeError::Format(format)),
         }
-        let what = reader.byte()?;
+        let item_type = reader.byte()?;
         let low_water_mark = match reader.varint()? {
             0 => 0,
-            above => (epoch + 1).checked_sub(above).ok_or(MALFORMED)?,
+            distance => (epoch + 1).checked_sub(distance).ok_or(MALFORMED)?,
         };
         let end_ms = match reader.varint()? {
             0 => None,
             lifetime => Some(began_ms(epoch).saturating_add(lifetime - 1)),
         };
-        let rest = |reader: &mut Reader<'a>| reader.bytes(reader.remaining() as u64);
+        let read_rest = |reader: &mut Reader<'a>| reader.bytes(reader.remaining() as u64);
         let timestamp = |reader: &mut Reader<'a>| {
-            let ms = began_ms(epoch).wrapping_add(signed(reader)? as u64);
+            let ms = began_ms(epoch).wrapping_add(read_i64(reader)? as u64);
             let tick = reader.varint()?;
             Ok::<_, DecodeError>(Timestamp { ms, tick })
         };
-        let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
+        let is_member = matches!(item_type, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
         let name = |bytes| FieldName { is_member, bytes };
-        let content = match what {
+        let content = match item_type {
             DELETE_MARKER => RedisItemPayload::DeleteMarker,
             NO_DATA => RedisItemPayload::NoData,
-            STRING => RedisItemPayload::String(rest(&mut reader)?),
+            STRING => RedisItemPayload::String(read_rest(&mut reader)?),
             FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
                 let timestamp = timestamp(&mut reader)?;
                 let len = reader.varint()?;
                 let name = name(reader.bytes(len)?);
-                let text = match what {
-                    FIELD | MEMBER => Some(rest(&mut reader)?),
+                let text = match item_type {
+                    FIELD | MEMBER => Some(read_rest(&mut reader)?),
                     _ => None,
                 };
-                if what == MEMBER && text.and_then(score_in).is_none() {
+                if item_type == MEMBER && text.and_then(decode_score).is_none() {
                     return Err(NO_SCORE);
                 }
                 RedisItemPayload::Field(timestamp, name, text)
             }
-            ELEMENT => RedisItemPayload::Element(rest(&mut reader)?),
-            LIST_ELEMENT => RedisItemPayload::ListElement(signed(&mut reader)?, rest(&mut reader)?),
+            ELEMENT => RedisItemPayload::Element(read_rest(&mut reader)?),
+            LIST_ELEMENT => {
+                RedisItemPayload::ListElement(read_i64(&mut reader)?, read_rest(&mut reader)?)
+            }
             TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE => {
                 let field = match reader.varint()? {
                     0 if is_member => return Err(NO_SCORE),
@@ -318,7 +323,7 @@ impl<'a> Item<'a> {
                     field,
                     base: timestamp(&mut reader)?,
                     began: reader.varint()?,
-                    amount: IncrementValue::read(what, &mut reader)?,
+                    amount: IncrementValue::read(item_type, &mut reader)?,
                 })
             }
             _ => return Err(DecodeError::NotCanonical("unknown item type")),
@@ -344,8 +349,8 @@ pub(super) fn epoch_of(sibling: &Sibling) -> Result<u64, DecodeError> {
     sibling.value_name().number().ok_or(MALFORMED)
 }
 
-/// The name of the values of an epoch.
-pub(super) fn name_of(epoch: u64) -> ExpiryTime {
+/// Returns the value name that the siblings of an epoch share.
+pub(super) fn value_name_of_epoch(epoch: u64) -> ExpiryTime {
     ExpiryTime::numbered(epoch)
 }
 
@@ -362,7 +367,8 @@ mod tests {
             is_member,
             bytes: b"",
         });
-        let (sum, result) = (Score::parse(b"inf").unwrap(), Score::default());
+        let sum = Score::parse(b"inf").unwrap();
+        let result = Score::default();
         let total = IncrementTotal {
             field: Some(field),
             base: timestamp,
@@ -375,7 +381,7 @@ mod tests {
             RedisItemPayload::String(b"text"),
             RedisItemPayload::Field(timestamp, field, Some(b"text")),
             RedisItemPayload::Field(timestamp, field, None),
-            RedisItemPayload::Field(timestamp, member, Some(&score_bytes(sum))),
+            RedisItemPayload::Field(timestamp, member, Some(&encode_score(sum))),
             RedisItemPayload::Field(timestamp, member, None),
             RedisItemPayload::ListElement(-3, b"text"),
             RedisItemPayload::Total(IncrementTotal {
@@ -409,9 +415,9 @@ mod tests {
                 let sibling = Sibling {
                     range: DotRange::single(dot),
                     payload: item.payload(),
-                    expiry: Expiry::of_item(name_of(100)),
+                    expiry: Expiry::of_item(value_name_of_epoch(100)),
                 };
-                assert_eq!(Item::of(&sibling), Ok(item));
+                assert_eq!(Item::decode(&sibling), Ok(item));
             }
         }
     }

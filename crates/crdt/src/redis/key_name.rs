@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-/// Begins the texts that stand for other bytes.
+/// The prefix of a hex-escaped string.
 const MARK: &str = "\\x";
 
-/// Writes bytes as text. UTF-8 stays as it is. Everything else, and what begins with `\x` itself,
-/// becomes `\x` and the bytes as hexadecimal digits. So does nothing at all, because a key has at
-/// least one byte.
+/// Converts bytes to text. Valid UTF-8 is unchanged, unless it starts with `\x`. Anything else
+/// becomes `\x` followed by hex digits. The empty string is escaped too, because a key has at least
+/// one byte.
 #[must_use]
 pub fn to_text(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
@@ -23,26 +23,31 @@ pub fn to_text(bytes: &[u8]) -> String {
     }
 }
 
-/// Reads the output of [`to_text`]. Any other text stands for itself.
+/// Decodes the output of [`to_text`]. Text that is not a valid escape is returned unchanged.
 #[must_use]
 pub fn from_text(text: &str) -> Bytes {
     bytes_of(text).into_owned().into()
 }
 
-/// Like [`from_text`], but copies nothing if the text stands for itself.
+/// Like [`from_text`], but borrows the text if it is not escaped.
 pub(crate) fn bytes_of(text: &str) -> Cow<'_, [u8]> {
     let bytes = text.strip_prefix(MARK).and_then(|digits| {
-        let pairs = digits.as_bytes().chunks(2);
-        let byte = |pair: &[u8]| match pair {
-            [high, low] => {
-                let digit = |byte: u8| char::from(byte).to_digit(16);
-                u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()
-            }
-            _ => None,
-        };
-        pairs.map(byte).collect::<Option<Vec<u8>>>()
+        digits
+            .as_bytes()
+            .chunks(2)
+            .map(parse_hex_byte)
+            .collect::<Option<Vec<u8>>>()
     });
     bytes.map_or(text.as_bytes().into(), Cow::Owned)
+}
+
+fn parse_hex_byte(digits: &[u8]) -> Option<u8> {
+    let &[high, low] = digits else {
+        return None;
+    };
+    let high = char::from(high).to_digit(16)?;
+    let low = char::from(low).to_digit(16)?;
+    u8::try_from(high * 16 + low).ok()
 }
 
 #[cfg(test)]

@@ -4,27 +4,26 @@
 //! like the cells of a Cassandra collection. Clients change it by commands, which `quorate_redis`
 //! runs on the value in memory.
 //!
-//! These rules decide what clients see:
+//! These rules determine the visible value:
 //!
-//! - Each item belongs to an *epoch*, an incarnation of its key. `SET` and `DEL` begin an epoch,
-//!   and hide everything in earlier ones. So what a region adds to a value that was deleted
-//!   elsewhere stays hidden, whatever the clocks say. Of two epochs that began at the same time,
-//!   the later one counts.
-//! - An expiry time belongs to an epoch, and so ends everything in it, also items that arrive
-//!   later.
-//! - The first write after an expiry time begins an epoch too, but does not hide the last one.
-//!   Another region may have extended the expiry time, and then clients see both.
-//! - Once an epoch has ended and a later one has begun, all earlier ones without an expiry time
-//!   have ended, too. A node may have added to one of them before it heard of the expiry time.
-//! - Two regions may create a value at the same time. They begin two epochs, and both count.
-//! - Within a hash, the latest value of a field replaces all earlier ones, and their increments.
-//!   A member of a sorted set is such a field, and its score is the value.
-//! - An element of a list keeps its position, a number. A push takes one before the first or after
-//!   the last. Elements with the same position are in the order of their dots.
+//! - Each item belongs to an *epoch*, an incarnation of its key. `SET` and `DEL` start an epoch and
+//!   hide all earlier ones. Additions to a value that another region has deleted therefore remain
+//!   hidden, regardless of clocks. Of two such epochs that start concurrently, the later one wins.
+//! - An expiry time belongs to an epoch and expires all its items, including late arrivals.
+//! - The first write after expiry also starts an epoch, but does not hide the previous one. If
+//!   another region has extended the expiry time, clients see both.
+//! - Once an epoch has expired and a later one has started, all earlier epochs without an expiry
+//!   time count as expired too. A node may have added to one of them before it received the expiry
+//!   time.
+//! - If two regions create a value concurrently, they start two epochs, and both are visible.
+//! - In a hash, a field's latest value replaces all earlier values and their increments. A sorted
+//!   set member is treated as a field whose value is its score.
+//! - A list element has a fixed numeric position. A push takes a position before the first or after
+//!   the last. Elements with the same position are ordered by dot.
 //!
-//! An epoch is the time when it began, and later than all epochs that its writer knew. Each item
-//! repeats which epochs were gone when it was written (its *low-water mark*). So no record needs a
-//! trace of a deleted value once there is a new one.
+//! An epoch is identified by its start time, and is later than all epochs that its writer knew.
+//! Each item records which epochs had been deleted when it was written (its *low-water mark*), so a
+//! record needs no delete marker once it has a new value.
 
 mod cell;
 mod epoch;
@@ -67,7 +66,7 @@ use index::RedisIndex;
 use item::RedisItemPayload;
 use state::State;
 
-/// The rules of the kind `redis`.
+/// The [`ValueSemantics`] of `redis` buckets.
 #[derive(Debug)]
 pub(crate) struct Redis;
 
@@ -80,19 +79,25 @@ impl ValueSemantics for Redis {
             is_ordered_by_time: true,
             has_commands: true,
             is_exclusive: true,
-            // Redis has no longest time to live, and a backup must restore every value.
+            // Redis has no maximum TTL, and every value in a backup must be restorable.
             allows_any_expiry: true,
-            // Another replica may have extended the value, and its change has only the expiry time.
+            // Another replica may have extended the TTL, with a delta that carries only the expiry
+            // time.
             confirms_expiry: true,
             expects_eviction: true,
         }
     }
 
     fn supports(&self, action: &Action) -> bool {
-        let is_admin = |operation: &Operation| matches!(operation, Operation::Redis(_));
         match action {
             Action::Put(_) => false,
-            Action::Change(one) => one.id.is_none() && one.operations.iter().all(is_admin),
+            Action::Change(batch) => {
+                batch.id.is_none()
+                    && batch
+                        .operations
+                        .iter()
+                        .all(|operation| matches!(operation, Operation::Redis(_)))
+            }
             _ => true,
         }
     }
@@ -106,13 +111,13 @@ impl ValueSemantics for Redis {
         match &write.action {
             Action::Change(change) => run(&commands_of(change), change.expiry, inputs, next_dot),
             Action::Delete => run(&[&delete()], None, inputs, next_dot),
-            Action::Expire(expiry) => run(&[&expire(*expiry)], None, inputs, next_dot),
+            Action::Expire(expiry) => run(&[&expire_command(*expiry)], None, inputs, next_dot),
             Action::Put(_) => panic!("unexpected put in redis bucket"),
         }
     }
 
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<RecordView>, DecodeError> {
-        let state = State::of(record, now_ms)?;
+        let state = State::decode(record, now_ms)?;
         Ok(state.value().map(|value| RecordView {
             content: VisibleValue::Crdt(Value::Redis(value), state.expiry()),
             context: state.context(),
@@ -120,15 +125,15 @@ impl ValueSemantics for Redis {
     }
 
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
-        Ok(State::of(record, now_ms)?.dots())
+        Ok(State::decode(record, now_ms)?.dots())
     }
 
     fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
-        Ok(State::of(record, 0)?.context())
+        Ok(State::decode(record, 0)?.context())
     }
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
-        Ok(State::of(record, now_ms)?.has_value())
+        Ok(State::decode(record, now_ms)?.has_value())
     }
 
     fn is_unchanged(
@@ -137,15 +142,15 @@ impl ValueSemantics for Redis {
         context: &CausalContext,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
-        Ok(State::of(record, now_ms)?.context() == *context)
+        Ok(State::decode(record, now_ms)?.context() == *context)
     }
 
-    /// The write always runs, because only its command knows whether it changes the expiry time.
+    /// Always false, because only running the command reveals whether it changes the expiry time.
     fn keeps_expiry(&self, _: &Record, _: ExpiryUpdate, _: u64) -> Result<bool, DecodeError> {
         Ok(false)
     }
 
-    /// Runs the commands as far as the budget of a request covers them. Builds only the part of the
+    /// Runs commands until the request's budget is exhausted. Materializes only the part of the
     /// value that they need.
     fn run_reads(
         &self,
@@ -154,21 +159,24 @@ impl ValueSemantics for Redis {
         now_ms: u64,
         bytes_max: usize,
     ) -> Result<Vec<Reply>, DecodeError> {
-        let state = State::of(record, now_ms)?;
-        let named: Option<Vec<_>> = commands.iter().map(KeyCommand::named_parts).collect();
+        let state = State::decode(record, now_ms)?;
+        let named: Option<Vec<_>> = commands.iter().map(KeyCommand::referenced_names).collect();
         let named: Option<BTreeSet<&[u8]>> =
             named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
-        let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
-        let mut draft = ValueBuffer::new(value, state.end_ms(), now_ms);
-        Ok(draft.run_some(commands, &mut Budget::for_values(bytes_max)))
+        let value = state.partial_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
+        let mut buffer = ValueBuffer::new(value, state.end_ms(), now_ms);
+        Ok(buffer.run_within_budget(commands, &mut Budget::for_values(bytes_max)))
     }
 
     fn index(&self, record: &Record) -> Option<Box<dyn CollectionIndex>> {
-        Some(Box::new(RedisIndex::of(record)?))
+        Some(Box::new(RedisIndex::build(record)?))
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
-        Record::from_parts(Vec::new(), needless(record, now_ms).unwrap_or_default())
+        Record::from_parts(
+            Vec::new(),
+            prunable_dots(record, now_ms).unwrap_or_default(),
+        )
     }
 }
 
@@ -194,23 +202,23 @@ impl Format for Redis {
     }
 
     fn expiry_at_deletion_ms(&self, value: &Sibling) -> Option<u64> {
-        item::Item::of(value).ok()?.end_ms
+        item::Item::decode(value).ok()?.end_ms
     }
 
     fn hides_others(&self, record: &Record) -> bool {
-        State::of(record, 0).is_ok_and(|state| !state.hidden().is_empty())
+        State::decode(record, 0).is_ok_and(|state| !state.hidden_dots().is_empty())
     }
 }
 
-/// The command that sets an expiry time.
-fn expire(expiry: ExpiryUpdate) -> KeyCommand {
+/// Translates an expiry update into the equivalent Redis command.
+fn expire_command(expiry: ExpiryUpdate) -> KeyCommand {
     let at_ms = expiry.at_ms.map(|ms| ms.min(i64::MAX as u64));
     let line = match (at_ms, expiry.rule) {
         (Some(ms), ExpiryRule::Set) => format!("PEXPIREAT {ms}"),
         (Some(ms), ExpiryRule::IfNew) => format!("PEXPIREAT {ms} NX"),
         (Some(ms), ExpiryRule::AtLeast) => format!("PEXPIREAT {ms} GT"),
         (None, ExpiryRule::Set | ExpiryRule::AtLeast) => "PERSIST".to_owned(),
-        // A value without an expiry time stays as it is.
+        // There is nothing to change, so use a no-op command.
         (None, ExpiryRule::IfNew) => "EXISTS".to_owned(),
     };
     KeyCommand::parse(&line).expect("the table has these commands")
@@ -219,25 +227,28 @@ fn expire(expiry: ExpiryUpdate) -> KeyCommand {
 /// When the latest epoch in a record began, in milliseconds since the Unix epoch. 0 if it has none.
 ///
 /// # Errors
-/// If the record does not belong to such a bucket.
+/// If the record does not belong to a `redis` bucket.
 pub fn latest_epoch_ms(record: &Record) -> Result<u64, DecodeError> {
-    Ok(began_ms(State::of(record, 0)?.latest))
+    Ok(began_ms(State::decode(record, 0)?.latest))
 }
 
-/// The command that deletes a key.
+/// Returns the `DEL` command.
 #[must_use]
 pub fn delete() -> KeyCommand {
     KeyCommand::parse("DEL").expect("the table has this command")
 }
 
-/// The items that are no longer needed, if all replicas have the same record.
-fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
-    let state = State::of(record, 0)?;
+/// Returns the items that can be pruned once all replicas have the same record.
+fn prunable_dots(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
+    let state = State::decode(record, 0)?;
     let mut removed = DotSet::new();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_RETENTION_MS) <= now_ms;
-    let others = state.items.iter().map(|stored| stored.item);
-    let others = others.filter(|item| item.content != RedisItemPayload::DeleteMarker);
-    let ends_together = state.ends_together();
+    let others = state
+        .items
+        .iter()
+        .map(|stored| stored.item)
+        .filter(|item| item.content != RedisItemPayload::DeleteMarker);
+    let ends_together = state.expires_uniformly();
     let highest_of_others = others.map(|item| item.low_water_mark).max().unwrap_or(0);
     for stored in &state.items {
         let low_water_mark = stored.item.low_water_mark;
@@ -248,8 +259,9 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             RedisItemPayload::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
-        // Garbage collection finds only items whose expiry time is in the record.
-        let is_late = state.is_late(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
+        // Prune late items here, because garbage collection only finds items whose expiry entry is
+        // in the record.
+        let is_late = state.is_orphaned(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
         if is_late || !is_needed {
             removed.insert_range(stored.sibling.range);
         }
@@ -259,6 +271,6 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             removed.insert_range(sibling.range);
         }
     }
-    removed.join(&state.hidden());
+    removed.join(&state.hidden_dots());
     Ok(removed)
 }

@@ -3,8 +3,8 @@
 //!
 //! An item is
 //!
-//! - *hidden* if a later `SET` or `DEL` has replaced its epoch. Also if its epoch has no known
-//!   expiry time, and a later one had ended before the latest one began,
+//! - *hidden* if a later `SET` or `DEL` has replaced its epoch, or if its epoch has no known expiry
+//!   time and a later epoch expired before the latest one started,
 //! - *expired* if the expiry time of its epoch has passed, or if the epoch has lost data,
 //! - *current* otherwise,
 //! - *visible* if it is current, has content, and is not replaced by another current item. Delete
@@ -20,21 +20,22 @@ use super::cell::{Assignment, Cell, StoredTotal};
 use super::epoch::began_ms;
 use super::item::{FieldName, Item, RedisItemPayload, epoch_of};
 use crate::base::context::CausalContext;
-use crate::base::expiry::{CrdtExpiry, is_over, latest_end};
+use crate::base::expiry::{CrdtExpiry, has_expired, latest_expiry_ms};
 use crate::base::timestamp::Timestamp;
 
-/// The items of a record, with what is known about their epochs.
+/// The decoded items of a record, with the state of their epochs.
 pub(super) struct State<'a> {
     /// In ascending order of their dots.
     pub(super) items: Vec<StoredItem<'a>>,
-    /// Expiry times, with their epochs, and when these end. Sorted by epoch.
+    /// The expiry entries as (epoch, sibling, expiry time), sorted by epoch.
     expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
-    /// Everything in earlier epochs is gone.
+    /// All epochs below this one have been deleted.
     pub(super) low_water_mark: u64,
-    /// This epoch had ended when the latest one began. All earlier ones without an expiry time have
-    /// ended, too: a node may have added to one of them before it heard of its expiry time.
+    /// The last epoch that had expired when the latest one started. Earlier epochs without an
+    /// expiry time count as expired too: a node may have added to one before it received its expiry
+    /// time.
     last_ended: u64,
-    /// The latest epoch that is known.
+    /// The latest known epoch.
     pub(super) latest: u64,
     /// The string itself (`None`), the fields of a hash, and the members of a sorted set.
     cells: BTreeMap<Option<FieldName<'a>>, Cell<'a>>,
@@ -43,12 +44,12 @@ pub(super) struct State<'a> {
 pub(super) struct StoredItem<'a> {
     pub(super) sibling: &'a Sibling,
     pub(super) item: Item<'a>,
-    /// When its epoch ends, in milliseconds since the Unix epoch.
+    /// When the item's epoch expires, in milliseconds since the Unix epoch.
     end_ms: Option<u64>,
     is_expired: bool,
     /// Whether a later epoch hides the item.
     is_hidden: bool,
-    /// Whether the item is a part of the value that clients see.
+    /// Whether the item is part of the client-visible value.
     pub(super) is_visible: bool,
 }
 
@@ -62,7 +63,7 @@ impl<'a> RedisItemPayload<'a> {
         }
     }
 
-    /// When the item's field was set. The default for other items.
+    /// Returns the time at which the item's field was assigned, or the default for other items.
     pub(super) fn timestamp(&self) -> Timestamp {
         match self {
             RedisItemPayload::Field(timestamp, ..) => *timestamp,
@@ -83,8 +84,9 @@ impl<'a> RedisItemPayload<'a> {
 }
 
 impl<'a> State<'a> {
-    /// Reads a record. `now_ms` is the time of day, in milliseconds since the Unix epoch.
-    pub(super) fn of(record: &'a Record, now_ms: u64) -> Result<Self, DecodeError> {
+    /// Decodes a record and resolves item visibility at `now_ms`, in milliseconds since the Unix
+    /// epoch.
+    pub(super) fn decode(record: &'a Record, now_ms: u64) -> Result<Self, DecodeError> {
         let mut state = State {
             items: Vec::with_capacity(record.live().len()),
             expiries: Vec::new(),
@@ -93,8 +95,8 @@ impl<'a> State<'a> {
             latest: 0,
             cells: BTreeMap::new(),
         };
-        let has_expiry = record.expiries().map(epoch_of);
-        let has_expiry: BTreeSet<u64> = has_expiry.collect::<Result<_, _>>()?;
+        let has_expiry: BTreeSet<u64> =
+            record.expiries().map(epoch_of).collect::<Result<_, _>>()?;
         for (sibling, end_ms) in record.ends() {
             let epoch = epoch_of(sibling)?;
             state.latest = state.latest.max(epoch);
@@ -102,7 +104,7 @@ impl<'a> State<'a> {
                 state.expiries.push((epoch, sibling, end_ms));
                 continue;
             }
-            let item = Item::of(sibling)?;
+            let item = Item::decode(sibling)?;
             let end_ms = if has_expiry.contains(&epoch) {
                 end_ms
             } else {
@@ -113,14 +115,14 @@ impl<'a> State<'a> {
                 sibling,
                 item,
                 end_ms,
-                is_expired: is_over(end_ms, now_ms),
+                is_expired: has_expired(end_ms, now_ms),
                 is_hidden: false,
                 is_visible: false,
             });
         }
         state.expiries.sort_by_key(|(epoch, ..)| *epoch);
-        state.expire_incomplete();
-        state.hide_earlier(&has_expiry);
+        state.expire_stripped_epochs();
+        state.hide_superseded_epochs(&has_expiry);
         state.fill_cells();
         for stored in &mut state.items {
             let dot = stored.sibling.range.dot;
@@ -139,15 +141,17 @@ impl<'a> State<'a> {
         Ok(state)
     }
 
-    fn without_data(&self) -> impl Iterator<Item = &StoredItem<'a>> {
-        let items = self.items.iter();
-        items.filter(|stored| stored.item.content == RedisItemPayload::NoData)
+    fn stripped_items(&self) -> impl Iterator<Item = &StoredItem<'a>> {
+        self.items
+            .iter()
+            .filter(|stored| stored.item.content == RedisItemPayload::NoData)
     }
 
-    /// An epoch whose data was deleted stays expired, also if it has a later expiry time by now.
-    fn expire_incomplete(&mut self) {
+    /// Marks epochs whose data was deleted as expired, even if their expiry time has since been
+    /// extended.
+    fn expire_stripped_epochs(&mut self) {
         let epochs: BTreeSet<u64> = self
-            .without_data()
+            .stripped_items()
             .map(|stored| stored.item.epoch)
             .collect();
         for stored in &mut self.items {
@@ -155,12 +159,12 @@ impl<'a> State<'a> {
         }
     }
 
-    fn hide_earlier(&mut self, has_expiry: &BTreeSet<u64>) {
+    fn hide_superseded_epochs(&mut self, has_expiry: &BTreeSet<u64>) {
         let began_ms = began_ms(self.latest);
         let ended = self
             .expiries
             .iter()
-            .filter(|(_, _, end_ms)| is_over(*end_ms, began_ms));
+            .filter(|(_, _, end_ms)| has_expired(*end_ms, began_ms));
         self.last_ended = ended.map(|(epoch, ..)| *epoch).max().unwrap_or(0);
         for stored in &mut self.items {
             let epoch = stored.item.epoch;
@@ -171,10 +175,11 @@ impl<'a> State<'a> {
 
     fn fill_cells(&mut self) {
         for stored in self.items.iter().filter(|stored| stored.is_current()) {
-            let (sibling, epoch) = (stored.sibling, stored.item.epoch);
+            let sibling = stored.sibling;
+            let epoch = stored.item.epoch;
             let field = stored.item.content.field();
             let (timestamp, text) = match stored.item.content {
-                RedisItemPayload::String(text) => (start_of(epoch), Some(text)),
+                RedisItemPayload::String(text) => (start_timestamp(epoch), Some(text)),
                 RedisItemPayload::Field(timestamp, _, text) => (timestamp, text),
                 RedisItemPayload::Total(added) => {
                     let sum = StoredTotal {
@@ -201,13 +206,14 @@ impl<'a> State<'a> {
     }
 
     pub(super) fn delete_markers(&self) -> impl Iterator<Item = &'a Sibling> {
-        let markers = self.items.iter();
-        let markers =
-            markers.filter(|stored| stored.item.content == RedisItemPayload::DeleteMarker);
+        let markers = self
+            .items
+            .iter()
+            .filter(|stored| stored.item.content == RedisItemPayload::DeleteMarker);
         markers.map(|stored| stored.sibling)
     }
 
-    pub(super) fn has_marks(&self) -> bool {
+    pub(super) fn has_delete_markers(&self) -> bool {
         self.delete_markers().next().is_some()
     }
 
@@ -215,48 +221,55 @@ impl<'a> State<'a> {
         self.items.iter().filter(|stored| stored.is_visible)
     }
 
-    /// The epochs of the value that clients see.
+    /// Returns the epochs that contribute to the visible value.
     pub(super) fn epochs(&self) -> BTreeSet<u64> {
         self.visible().map(|stored| stored.item.epoch).collect()
     }
 
-    /// The epoch to which a change of the present value belongs: the one that ends last.
-    pub(super) fn epoch_of_changes(&self) -> Option<u64> {
-        let last = self.visible().max_by_key(|stored| stored.end());
+    /// Returns the epoch in which updates to the current value are written: the one that expires
+    /// last.
+    pub(super) fn epoch_for_updates(&self) -> Option<u64> {
+        let last = self.visible().max_by_key(|stored| stored.expiry_order());
         last.map(|stored| stored.item.epoch)
     }
 
     /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
     /// replica may have extended it.
-    pub(super) fn is_blank(&self) -> bool {
+    pub(super) fn has_nothing_to_delete(&self) -> bool {
         self.expiries.is_empty() && self.delete_markers().count() == self.items.len()
     }
 
-    /// The items that later epochs hide, with the expiry times that nothing needs any more.
-    pub(super) fn hidden(&self) -> DotSet {
-        let items = self.items.iter().filter(|stored| stored.is_hidden);
-        let items = items.map(|stored| stored.sibling.range);
-        let expiries = self.expiries.iter();
-        let expiries = expiries.filter(|(epoch, ..)| *epoch < self.low_water_mark);
-        let expiries = expiries.map(|(_, sibling, _)| sibling.range);
+    /// Returns the items that later epochs hide, and the expiry entries of deleted epochs.
+    pub(super) fn hidden_dots(&self) -> DotSet {
+        let items = self
+            .items
+            .iter()
+            .filter(|stored| stored.is_hidden)
+            .map(|stored| stored.sibling.range);
+        let expiries = self
+            .expiries
+            .iter()
+            .filter(|(epoch, ..)| *epoch < self.low_water_mark)
+            .map(|(_, sibling, _)| sibling.range);
         items.chain(expiries).collect()
     }
 
-    pub(super) fn everything(&self) -> DotSet {
+    pub(super) fn all_dots(&self) -> DotSet {
         let items = self.items.iter().map(|stored| stored.sibling.range);
-        let expiries = self.expiries.iter();
-        let expiries = expiries.map(|(_, sibling, _)| sibling.range);
+        let expiries = self.expiries.iter().map(|(_, sibling, _)| sibling.range);
         items.chain(expiries).collect()
     }
 
-    /// The epochs that had expired at the time `now_ms`, and when the latest one began. Without
-    /// their removal, the record of a rate limiter would grow with each window.
-    pub(super) fn ended(&self, now_ms: u64) -> DotSet {
-        let items = self.items.iter();
-        let items = items.map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
+    /// Returns the siblings of epochs that had expired both at `now_ms` and when the latest epoch
+    /// started. Unless they are removed, a rate limiter's record grows with each window.
+    pub(super) fn expired_dots(&self, now_ms: u64) -> DotSet {
+        let items = self
+            .items
+            .iter()
+            .map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
         items
             .chain(self.expiries.iter().copied())
-            .filter(|(epoch, _, end_ms)| *epoch < self.last_ended && is_over(*end_ms, now_ms))
+            .filter(|(epoch, _, end_ms)| *epoch < self.last_ended && has_expired(*end_ms, now_ms))
             .map(|(_, sibling, _)| sibling.range)
             .collect()
     }
@@ -272,31 +285,33 @@ impl<'a> State<'a> {
 
     /// All expiry times that are stored for an epoch.
     pub(super) fn expiries_of(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
-        let first = self.expiries.partition_point(|(of, ..)| *of < epoch);
+        let first = self.expiries.partition_point(|(other, ..)| *other < epoch);
         self.expiries[first..]
             .iter()
-            .take_while(move |(of, ..)| *of == epoch)
+            .take_while(move |(other, ..)| *other == epoch)
             .map(|(_, sibling, _)| *sibling)
     }
 
-    /// Whether an item has arrived after the expiry time of its epoch was deleted, and has ended,
-    /// too.
-    pub(super) fn is_late(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
-        self.expiries_of(stored.item.epoch).next().is_none() && is_over(stored.item.end_ms, now_ms)
+    /// Whether an expired item arrived after its epoch's expiry entry had been deleted.
+    pub(super) fn is_orphaned(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
+        self.expiries_of(stored.item.epoch).next().is_none()
+            && has_expired(stored.item.end_ms, now_ms)
     }
 
-    /// The expiry times without items.
+    /// Returns the expiry entries whose epochs have no items.
     pub(super) fn unused_expiries(&self) -> impl Iterator<Item = &'a Sibling> {
         let used: BTreeSet<u64> = self.items.iter().map(|stored| stored.item.epoch).collect();
-        let expiries = self.expiries.iter();
-        let unused = expiries.filter(move |(epoch, ..)| !used.contains(epoch));
+        let unused = self
+            .expiries
+            .iter()
+            .filter(move |(epoch, ..)| !used.contains(epoch));
         unused.map(|(_, sibling, _)| *sibling)
     }
 
-    /// When the value ends, in milliseconds since the Unix epoch. `None` if it does not, or if
-    /// there is none.
+    /// Returns the value's expiry time in milliseconds since the Unix epoch. `None` if it has no
+    /// TTL, or if there is no value.
     pub(super) fn end_ms(&self) -> Option<u64> {
-        latest_end(self.visible().map(|stored| stored.end_ms))
+        latest_expiry_ms(self.visible().map(|stored| stored.end_ms))
     }
 
     /// When the value and its first item expire. A removed field counts, because its expiry may
@@ -305,8 +320,8 @@ impl<'a> State<'a> {
         CrdtExpiry::new(self.end_ms(), self.current().map(|stored| stored.end_ms))
     }
 
-    /// The context of a response that shows the record. In place of the latest timestamp, it has
-    /// the expiry time of the value, so that a changed expiry time is a change, too.
+    /// Returns the causal context for a response. Its timestamp field holds the value's expiry
+    /// time, so that a TTL update also changes the context.
     pub(super) fn context(&self) -> CausalContext {
         let ms = self.end_ms().unwrap_or(0);
         CausalContext {
@@ -315,43 +330,43 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether all items end at the same time. If not, an item that another one replaces now may be
-    /// visible again. So may an item whose epoch gets its data back.
-    pub(super) fn ends_together(&self) -> bool {
+    /// Whether all items expire at the same time. If not, a superseded item may become visible
+    /// again, as may an item whose epoch has its data restored.
+    pub(super) fn expires_uniformly(&self) -> bool {
         let items = self
             .current()
             .filter(|stored| stored.item.content != RedisItemPayload::DeleteMarker);
         let mut ends = items.map(|stored| stored.end_ms);
         let first = ends.next();
-        ends.all(|end| Some(end) == first) && self.without_data().next().is_none()
+        ends.all(|end| Some(end) == first) && self.stripped_items().next().is_none()
     }
 
-    /// The dots of what a client sees.
+    /// Returns the dots of the visible items.
     pub(super) fn dots(&self) -> Vec<Dot> {
         self.visible()
             .map(|stored| stored.sibling.range.dot)
             .collect()
     }
 
-    /// The string itself (`None`), a field or a member.
+    /// Returns the cell of a field or member, or of the string itself for `None`.
     pub(super) fn cell(&self, field: Option<FieldName<'a>>) -> Option<&Cell<'a>> {
         self.cells.get(&field)
     }
 
-    /// Whether clients see a value.
+    /// Whether any item is visible.
     pub(super) fn has_value(&self) -> bool {
         self.visible().next().is_some()
     }
 
-    /// The value that clients see.
+    /// Materializes the client-visible value.
     pub(super) fn value(&self) -> Option<RedisValue> {
-        self.part_of_value(|_| true)
+        self.partial_value(|_| true)
     }
 
-    /// The value with only some of its fields, members or elements, which may be none. If regions
-    /// have created values of several types at the same time, the first type in this order counts:
-    /// string, hash, set, sorted set, list.
-    pub(super) fn part_of_value(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<RedisValue> {
+    /// Materializes the value with only the fields, members or elements that match `is_wanted`,
+    /// possibly none. If regions concurrently created values of different types, the first type in
+    /// this order wins: string, hash, set, sorted set, list.
+    pub(super) fn partial_value(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<RedisValue> {
         if let Some(text) = self.cell(None).and_then(Cell::text) {
             return Some(RedisValue::String(text));
         }
@@ -364,19 +379,21 @@ impl<'a> State<'a> {
                 RedisItemPayload::Element(element) => Some((stored.sibling, element)),
                 _ => None,
             });
-        if let Some(elements) = wanted(elements, &is_wanted) {
+        if let Some(elements) = collect_matching(elements, &is_wanted) {
             return Some(RedisValue::Set(elements));
         }
         if let Some(members) = self.fields(true, &is_wanted, Cell::score) {
             return Some(RedisValue::SortedSet(members));
         }
-        let elements = self.list().into_iter();
-        let elements = elements.map(|(_, sibling, element)| (sibling, element));
-        wanted(elements, &is_wanted).map(RedisValue::List)
+        let elements = self
+            .list()
+            .into_iter()
+            .map(|(_, sibling, element)| (sibling, element));
+        collect_matching(elements, &is_wanted).map(RedisValue::List)
     }
 
-    /// The wanted fields or members, with what `read` finds in them. `None` if there are none at
-    /// all, wanted or not.
+    /// Collects the matching fields or members, with the value that `read` returns for each. `None`
+    /// if there are no fields or members at all.
     fn fields<T>(
         &self,
         are_members: bool,
@@ -396,30 +413,31 @@ impl<'a> State<'a> {
 
     /// The elements of the list from left to right, each with its position and its item.
     pub(super) fn list(&self) -> Vec<(i64, &'a Sibling, &'a [u8])> {
-        let elements = self
+        let mut elements: Vec<_> = self
             .visible()
             .filter_map(|stored| match stored.item.content {
                 RedisItemPayload::ListElement(position, element) => {
                     Some((position, stored.sibling, element))
                 }
                 _ => None,
-            });
-        let mut elements: Vec<_> = elements.collect();
+            })
+            .collect();
         // The sort is stable, so the dots order elements with the same position.
         elements.sort_by_key(|(position, ..)| *position);
         elements
     }
 }
 
-/// The wanted elements, which share the memory of their items. `None` if there are none at all.
-fn wanted<'a, T: FromIterator<Bytes>>(
+/// Collects the matching elements without copying them. `None` if `elements` is empty.
+fn collect_matching<'a, T: FromIterator<Bytes>>(
     elements: impl Iterator<Item = (&'a Sibling, &'a [u8])>,
     is_wanted: impl Fn(&[u8]) -> bool,
 ) -> Option<T> {
     let mut elements = elements.peekable();
     elements.peek()?;
-    let elements = elements.filter(|(_, element)| is_wanted(element));
-    let elements = elements.map(|(sibling, element)| sibling.payload.slice_ref(element));
+    let elements = elements
+        .filter(|(_, element)| is_wanted(element))
+        .map(|(sibling, element)| sibling.payload.slice_ref(element));
     Some(elements.collect())
 }
 
@@ -428,14 +446,14 @@ impl StoredItem<'_> {
         !self.is_expired && !self.is_hidden
     }
 
-    /// Orders epochs by their ends.
-    fn end(&self) -> (u64, u64) {
+    /// Returns a sort key that orders epochs by expiry time.
+    fn expiry_order(&self) -> (u64, u64) {
         (self.end_ms.unwrap_or(u64::MAX), self.item.epoch)
     }
 }
 
 /// The earliest timestamp of an epoch.
-pub(super) fn start_of(epoch: u64) -> Timestamp {
+pub(super) fn start_timestamp(epoch: u64) -> Timestamp {
     Timestamp {
         ms: began_ms(epoch),
         tick: 0,

@@ -66,12 +66,12 @@ const READS: &[&str] = &[
     "LINDEX -1",
 ];
 
-/// Requests of up to three commands. Commands for a type need a value of this type, so a history
-/// draws them from neighbours in the list. One history in five draws from all.
+/// Generates requests of up to three commands. Typed commands need a value of their type, so most
+/// histories draw from adjacent entries in `COMMANDS`. One history in five draws from all of them.
 fn requests() -> impl Strategy<Value = Vec<Vec<&'static str>>> {
     let neighbours = COMMANDS.windows(9).chain([COMMANDS; 8]);
-    select(Vec::from_iter(neighbours)).prop_flat_map(|some| {
-        let command = prop_oneof![4 => select(some), 1 => select(COMMANDS)];
+    select(neighbours.collect::<Vec<_>>()).prop_flat_map(|subset| {
+        let command = prop_oneof![4 => select(subset), 1 => select(COMMANDS)];
         vec(vec(command, 1..4), 24)
     })
 }
@@ -80,7 +80,7 @@ fn command(line: &str) -> KeyCommand {
     KeyCommand::parse(line).unwrap()
 }
 
-/// A replica, which begins without a value.
+/// A test replica, initially empty.
 #[derive(Default)]
 struct Replica {
     record: Record,
@@ -116,9 +116,9 @@ impl Replica {
         change.replies
     }
 
-    /// Removes what is no longer needed, as pruning and garbage collection do.
-    fn tidy(&mut self, now_ms: u64) {
-        let dots = needless(&self.record, now_ms).unwrap();
+    /// Removes obsolete items, as pruning and garbage collection do.
+    fn collect_garbage(&mut self, now_ms: u64) {
+        let dots = prunable_dots(&self.record, now_ms).unwrap();
         self.record.merge(&Record::from_parts(Vec::new(), dots));
         let tombstones = self.record.tombstones().clone();
         self.record.purge(&tombstones);
@@ -144,29 +144,34 @@ proptest! {
         ),
         requests in requests(),
     ) {
-        let (mut replica, mut now_ms) = (Replica::default(), 1_800_000_000_000);
-        let (mut value, mut end_ms) = (None, None);
-        for ((pause_ms, actor, is_tidied), lines) in steps.into_iter().zip(requests) {
+        let mut replica = Replica::default();
+        let mut now_ms = 1_800_000_000_000;
+        let mut value = None;
+        let mut end_ms = None;
+        for ((pause_ms, actor, should_collect), lines) in steps.into_iter().zip(requests) {
             replica.actor = actor;
             now_ms += pause_ms;
-            if is_tidied {
-                replica.tidy(now_ms);
+            if should_collect {
+                replica.collect_garbage(now_ms);
             }
             if end_ms.is_some_and(|end_ms| end_ms <= now_ms) {
-                (value, end_ms) = (None, None);
+                value = None;
+                end_ms = None;
             }
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
             let mut memory = ValueBuffer::new(value, end_ms, now_ms);
-            let expected: Vec<Reply> = memory.run_some(&commands, &mut Budget::for_values(0));
-            (value, end_ms) = (memory.value().cloned(), memory.expires_ms());
+            let expected: Vec<Reply> =
+                memory.run_within_budget(&commands, &mut Budget::for_values(0));
+            value = memory.value().cloned();
+            end_ms = memory.expires_ms();
             let commands: Vec<&KeyCommand> = commands.iter().collect();
             prop_assert_eq!(replica.run(&commands, now_ms), expected, "{:?}", lines);
-            let state = State::of(&replica.record, now_ms).unwrap();
-            let shown = (state.value(), state.end_ms());
-            prop_assert_eq!(shown, (value.clone(), end_ms), "{:?}", lines);
+            let state = State::decode(&replica.record, now_ms).unwrap();
+            let visible = (state.value(), state.end_ms());
+            prop_assert_eq!(visible, (value.clone(), end_ms), "{:?}", lines);
             for line in READS {
                 let command = [command(line)];
-                let expected = memory.run_some(&command, &mut Budget::for_values(0));
+                let expected = memory.run_within_budget(&command, &mut Budget::for_values(0));
                 let replies = Redis.run_reads(&replica.record, &command, now_ms, 0).unwrap();
                 prop_assert_eq!(replies, expected, "{}", line);
             }
@@ -188,24 +193,24 @@ proptest! {
     ) {
         let mut replicas = [1, 2].map(|actor| Replica { actor, ..Replica::default() });
         let mut now_ms = 1_800_000_000_000;
-        for ((pause_ms, at, meet), lines) in steps.into_iter().zip(requests) {
+        for ((pause_ms, index, should_sync), lines) in steps.into_iter().zip(requests) {
             now_ms += pause_ms;
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
-            replicas[at].run(&commands.iter().collect::<Vec<_>>(), now_ms);
-            if !meet {
+            replicas[index].run(&commands.iter().collect::<Vec<_>>(), now_ms);
+            if !should_sync {
                 continue;
             }
             let mut all = replicas[0].record.clone();
             all.merge(&replicas[1].record);
-            let removal = Record::from_parts(Vec::new(), needless(&all, now_ms).unwrap());
+            let removal = Record::from_parts(Vec::new(), prunable_dots(&all, now_ms).unwrap());
             let mut pruned = all.clone();
             pruned.merge(&removal);
             for later_ms in [0, 1, 30_000, 100_000, HOUR_MS, 3 * HOUR_MS, 60 * HOUR_MS] {
-                let shown = |record: &Record| {
-                    let state = State::of(record, now_ms + later_ms).unwrap();
+                let visible = |record: &Record| {
+                    let state = State::decode(record, now_ms + later_ms).unwrap();
                     (state.value(), state.end_ms())
                 };
-                prop_assert_eq!(shown(&pruned), shown(&all), "{} ms later", later_ms);
+                prop_assert_eq!(visible(&pruned), visible(&all), "{} ms later", later_ms);
             }
             for replica in &mut replicas {
                 replica.record = pruned.clone();

@@ -1,4 +1,5 @@
-//! The version vector of a record, by which `WATCH` detects a value that came and went (ABA).
+//! The version vector of a record, with which `WATCH` detects changes that were later reverted
+//! (ABA).
 //!
 //! Each addition creates a dot, and its removal leaves a tombstone for this dot. So the vector
 //! grows, even if clients see the old value again. It shrinks only when tombstones are purged.
@@ -12,8 +13,8 @@ use quorate_redis::KeyCommand;
 
 use crate::base::write::WriteError;
 
-/// For each actor, all counters up to the highest one among the items and the tombstones.
-fn vector_of(record: &Record) -> DotSet {
+/// Returns the version vector: per actor, all counters up to the highest in any item or tombstone.
+fn version_vector(record: &Record) -> DotSet {
     let mut version = DotSet::new();
     for item in record.live() {
         version.insert_interval(item.range.dot.actor, 1, item.range.dot.counter);
@@ -26,9 +27,9 @@ fn vector_of(record: &Record) -> DotSet {
     version
 }
 
-/// The version of a record: the length of its vector, the vector, and a record of its expiry times.
+/// Encodes a record's version: the vector's length, the vector, and a record of its expiry entries.
 pub(super) fn encode(record: &Record) -> Bytes {
-    let vector = vector_of(record).encode();
+    let vector = version_vector(record).encode();
     let expiries = Record::from_parts(record.expiries().cloned().collect(), DotSet::new());
     let length = (vector.len() as u32).to_be_bytes();
     [&length[..], &vector, &expiries.encode()].concat().into()
@@ -56,13 +57,16 @@ pub(super) fn check(
     record: &Record,
     tombstones_kept_ms: u64,
 ) -> Result<(), WriteError> {
-    // The age lacks the time for which the write was under way. A fifth is left for that.
+    // The age excludes the time that the write spent in flight, so reserve a fifth for that.
     let age_ms_max = tombstones_kept_ms / 5 * 4;
-    let mut present = None;
-    for (expected, age_ms) in commands.iter().filter_map(|one| one.expected_version()) {
+    let mut current = None;
+    for (expected, age_ms) in commands
+        .iter()
+        .filter_map(|command| command.expected_version())
+    {
         let (vector, expiries) = decode(expected.clone()).unwrap_or_default();
         if age_ms > age_ms_max
-            || !vector.covers(present.get_or_insert_with(|| vector_of(record)))
+            || !vector.covers(current.get_or_insert_with(|| version_vector(record)))
             || has_newer_expiry(record, &expiries)
         {
             return Err(WriteError::VersionChanged);

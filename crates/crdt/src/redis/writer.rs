@@ -10,17 +10,18 @@ use quorate_redis::{ChangeSet, FieldChange, RedisValue, Score, ValueBuffer};
 use super::cell::{Cell, fingerprint};
 use super::epoch;
 use super::item::{
-    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, name_of, score_bytes,
+    FieldName, IncrementTotal, IncrementValue, Item, RedisItemPayload, encode_score,
+    value_name_of_epoch,
 };
-use super::state::{State, start_of};
+use super::state::{State, start_timestamp};
 use crate::base::retention::RetentionBudget;
-use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
+use crate::base::shared_expiry::{SharedExpiry, evict_oldest_expiries};
 use crate::base::timestamp::Timestamp;
 use crate::base::write::{NextDot, WriteContext};
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
-    draft: &'a ValueBuffer,
+    buffer: &'a ValueBuffer,
     inputs: WriteContext<'a>,
     next_dot: NextDot<'n>,
     /// The epoch of new items, and their low-water mark.
@@ -34,55 +35,56 @@ pub(super) struct Writer<'a, 'n> {
     /// Replaced totals and removed list elements. They are not found in the order of their dots,
     /// so inserting them into `removed` one by one would take quadratic time.
     removed_unsorted: Vec<DotRange>,
-    /// The room that is left for removed fields.
-    room: RetentionBudget,
+    /// The remaining retention budget for removed fields.
+    retention_budget: RetentionBudget,
 }
 
 impl<'a, 'n> Writer<'a, 'n> {
     pub(super) fn new(
         state: &'a State<'a>,
-        draft: &'a ValueBuffer,
+        buffer: &'a ValueBuffer,
         inputs: WriteContext<'a>,
         next_dot: NextDot<'n>,
     ) -> Self {
         let now_ms = inputs.now_ms;
-        let is_renewed = draft.changes().is_renewed;
-        // A clock may have jumped, and then the last epoch is far ahead. Its successor need not be
-        // later if it removes everything.
-        let latest = if is_renewed && start_of(state.latest).is_ahead(now_ms) {
+        let is_renewed = buffer.changes().is_renewed;
+        // After a clock jump, the latest epoch may be far in the future. A write that removes
+        // everything may start an earlier epoch.
+        let latest = if is_renewed && start_timestamp(state.latest).is_ahead(now_ms) {
             0
         } else {
             state.latest
         };
         let next = epoch::after(latest, now_ms, inputs.random);
-        let (epoch, low_water_mark) = match state.epoch_of_changes() {
+        let (epoch, low_water_mark) = match state.epoch_for_updates() {
             _ if is_renewed => (next, next),
-            Some(present) if !draft.changes().has_begun => (present, state.low_water_mark),
+            Some(current) if !buffer.changes().has_begun => (current, state.low_water_mark),
             // There is no value, or its last part was removed.
             _ => (next, state.low_water_mark),
         };
         Writer {
             state,
-            draft,
+            buffer,
             inputs,
             next_dot,
             epoch,
             low_water_mark,
             is_new: epoch == next,
-            timestamp: Timestamp::after(state.timestamp().max(start_of(epoch)), now_ms),
+            timestamp: Timestamp::after(state.timestamp().max(start_timestamp(epoch)), now_ms),
             live: Vec::new(),
             removed: DotSet::new(),
             removed_unsorted: Vec::new(),
-            room: RetentionBudget::REMOVED_FIELDS,
+            retention_budget: RetentionBudget::REMOVED_FIELDS,
         }
     }
 
     pub(super) fn write(mut self) -> Record {
-        let changes = self.draft.changes();
-        let has_added = self.draft.has_added();
-        let stays_absent = !has_added && self.draft.value().is_none() && self.state.is_blank();
-        let is_needless = stays_absent && !(changes.is_renewed && self.inputs.marks_absent);
-        if is_needless || *changes == ChangeSet::default() {
+        let changes = self.buffer.changes();
+        let has_added = self.buffer.has_added();
+        let remains_absent =
+            !has_added && self.buffer.value().is_none() && self.state.has_nothing_to_delete();
+        let is_noop = remains_absent && !(changes.is_renewed && self.inputs.marks_absent);
+        if is_noop || *changes == ChangeSet::default() {
             return Record::new();
         }
         if changes.is_renewed {
@@ -90,7 +92,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         } else {
             self.write_changes();
         }
-        // The commands have undone their own addition. `WATCH` still needs a new dot.
+        // The commands reverted their own addition, but `WATCH` still needs a new dot to detect the
+        // write.
         if has_added && self.live.is_empty() && self.removed.is_empty() {
             self.put(RedisItemPayload::DeleteMarker);
         }
@@ -102,35 +105,41 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn remove_hidden(&mut self) {
-        if self.draft.changes().is_renewed {
-            self.removed.join(&self.state.everything());
+        if self.buffer.changes().is_renewed {
+            self.removed.join(&self.state.all_dots());
             return;
         }
-        self.removed.join(&self.state.hidden());
-        self.removed.join(&self.state.ended(self.inputs.now_ms));
-        // The new items have the low-water mark of the delete markers.
-        let markers = self.state.delete_markers();
-        markers.for_each(|marker| _ = self.removed.insert_range(marker.range));
-        self.forget_removed_fields();
+        self.removed.join(&self.state.hidden_dots());
+        self.removed
+            .join(&self.state.expired_dots(self.inputs.now_ms));
+        // The new items carry the low-water mark, so the delete markers are redundant.
+        for marker in self.state.delete_markers() {
+            self.removed.insert_range(marker.range);
+        }
+        self.evict_removed_field_markers();
         let unused = self.state.unused_expiries().collect();
-        forget_oldest(unused, Sibling::value_name, &mut self.removed);
+        evict_oldest_expiries(unused, Sibling::value_name, &mut self.removed);
     }
 
-    /// Keeps only the newest removed fields. What the others have replaced is removed with them.
-    fn forget_removed_fields(&mut self) {
-        let items = self.state.items.iter();
-        let fields = items.filter_map(|stored| match stored.item.content {
-            RedisItemPayload::Field(timestamp, name, None) => {
-                Some((timestamp, name, stored.sibling.range))
-            }
-            _ => None,
-        });
-        let fields = fields.filter(|(.., range)| !self.removed.contains(range.dot));
-        let mut fields: Vec<_> = fields.collect();
+    /// Evicts the oldest removed-field markers that exceed the budget, along with the items they
+    /// hide.
+    fn evict_removed_field_markers(&mut self) {
+        let mut fields: Vec<_> = self
+            .state
+            .items
+            .iter()
+            .filter_map(|stored| match stored.item.content {
+                RedisItemPayload::Field(timestamp, name, None) => {
+                    Some((timestamp, name, stored.sibling.range))
+                }
+                _ => None,
+            })
+            .filter(|(.., range)| !self.removed.contains(range.dot))
+            .collect();
         fields.sort_by_key(|(timestamp, _, range)| Reverse((*timestamp, range.dot)));
         let mut forgotten = BTreeSet::new();
         for (_, name, range) in fields {
-            if !self.room.take(name.bytes.len()) {
+            if !self.retention_budget.take(name.bytes.len()) {
                 self.removed.insert_range(range);
                 forgotten.insert(name);
             }
@@ -150,20 +159,20 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn put(&mut self, content: RedisItemPayload<'_>) {
         let range = (self.next_dot)();
-        self.put_at(range, content);
+        self.put_with_dot(range, content);
     }
 
-    fn put_at(&mut self, range: DotRange, content: RedisItemPayload<'_>) {
+    fn put_with_dot(&mut self, range: DotRange, content: RedisItemPayload<'_>) {
         let item = Item {
             epoch: self.epoch,
             low_water_mark: self.low_water_mark,
-            end_ms: self.draft.expires_ms(),
+            end_ms: self.buffer.expires_ms(),
             content,
         };
         self.live.push(Sibling {
             range,
             payload: item.payload(),
-            expiry: Expiry::of_item(name_of(self.epoch)),
+            expiry: Expiry::of_item(value_name_of_epoch(self.epoch)),
         });
     }
 
@@ -183,12 +192,12 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.put(RedisItemPayload::Field(
             self.timestamp,
             name,
-            Some(&score_bytes(score)),
+            Some(&encode_score(score)),
         ));
     }
 
     fn write_all(&mut self) {
-        match self.draft.value() {
+        match self.buffer.value() {
             None => self.put(RedisItemPayload::DeleteMarker),
             Some(RedisValue::String(text)) => self.put(RedisItemPayload::String(text)),
             Some(RedisValue::Hash(fields)) => {
@@ -215,30 +224,32 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn write_changes(&mut self) {
-        let draft = self.draft;
+        let buffer = self.buffer;
         let mut had_totals = self.remove_changed();
-        if let Some(by) = draft.changes().added {
-            self.add(None, IncrementValue::Decimal(by));
+        if let Some(by) = buffer.changes().added {
+            self.increment_total(None, IncrementValue::Decimal(by));
         }
-        for (name, change) in &draft.changes().fields {
+        for (name, change) in &buffer.changes().fields {
             if let Some(name) = self.write_field(name, *change) {
                 had_totals.remove(&name);
             }
         }
-        // Another node may be adding to these fields.
+        // Mark these fields as removed, because another node may be incrementing them concurrently.
         for name in had_totals {
-            if self.room.take(name.bytes.len()) {
+            if self.retention_budget.take(name.bytes.len()) {
                 self.put(RedisItemPayload::Field(self.timestamp, name, None));
             }
         }
         if let (Some(origins), Some(RedisValue::List(elements))) =
-            (&draft.changes().origins, draft.value())
+            (&buffer.changes().origins, buffer.value())
         {
             self.write_list(origins, elements);
         }
-        let elements = draft.changes().elements.iter();
-        let added = elements.filter(|(_, is_added)| **is_added);
-        added.for_each(|(element, _)| self.put(RedisItemPayload::Element(element)));
+        for (element, is_added) in &buffer.changes().elements {
+            if *is_added {
+                self.put(RedisItemPayload::Element(element));
+            }
+        }
         self.removed
             .join(&self.removed_unsorted.drain(..).collect());
         let mut kept = self.state.current();
@@ -251,18 +262,18 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
     }
 
-    /// Writes the change of a field or member. Returns its name, unless the value lacks it now.
+    /// Writes the update of a field or member. Returns its name, or `None` if it no longer exists.
     fn write_field(&mut self, bytes: &'a [u8], change: FieldChange) -> Option<FieldName<'a>> {
-        let is_member = matches!(self.draft.value(), Some(RedisValue::SortedSet(_)));
+        let is_member = matches!(self.buffer.value(), Some(RedisValue::SortedSet(_)));
         let name = Some(FieldName { is_member, bytes });
-        match (self.draft.value()?, change) {
+        match (self.buffer.value()?, change) {
             (RedisValue::Hash(_), FieldChange::Added(by)) => {
-                self.add(name, IncrementValue::Decimal(by))
+                self.increment_total(name, IncrementValue::Decimal(by))
             }
             (RedisValue::Hash(fields), _) => self.put_field(bytes, fields.get(bytes)?),
             (RedisValue::SortedSet(members), FieldChange::AddedToScore(sum)) => {
                 let result = *members.get(bytes)?;
-                self.add(
+                self.increment_total(
                     name,
                     IncrementValue::Score {
                         sum,
@@ -277,7 +288,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         name
     }
 
-    /// Removes the elements that the list has lost, and puts the new ones at its ends.
+    /// Removes the deleted list elements, and writes the new ones at either end of the list.
     fn write_list(&mut self, origins: &VecDeque<Option<usize>>, elements: &VecDeque<Bytes>) {
         let before = self.state.list();
         let mut kept = origins.iter().flatten().peekable();
@@ -288,13 +299,13 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         // New elements before the first old one get positions below the old list. All others get
         // positions above it.
-        let on_left = origins.iter().position(Option::is_some).unwrap_or(0);
+        let prepended = origins.iter().position(Option::is_some).unwrap_or(0);
         let first = before.first().map_or(0, |(position, ..)| *position);
         let mut last = before.last().map_or(0, |(position, ..)| *position);
         for (index, (origin, element)) in origins.iter().zip(elements).enumerate() {
             let position = match origin {
                 Some(_) => continue,
-                None if index < on_left => first.saturating_sub((on_left - index) as i64),
+                None if index < prepended => first.saturating_sub((prepended - index) as i64),
                 None => last.saturating_add(1),
             };
             last = last.max(position);
@@ -302,12 +313,13 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
     }
 
-    /// Removes the items of fields and elements that were changed. If no part of the value is left,
-    /// removes everything: other regions may have created values of other types. Returns the fields
+    /// Removes the items of changed fields and elements. If nothing of the value remains, removes
+    /// all items, because other regions may have created values of other types. Returns the fields
     /// that had totals.
     fn remove_changed(&mut self) -> BTreeSet<FieldName<'a>> {
-        let (changes, mut had_totals) = (self.draft.changes(), BTreeSet::new());
-        let is_over = self.draft.value().is_none() || changes.has_begun;
+        let changes = self.buffer.changes();
+        let mut had_totals = BTreeSet::new();
+        let is_emptied = self.buffer.value().is_none() || changes.has_begun;
         for stored in self.state.current() {
             let content = stored.item.content;
             let is_changed = match (content, content.field()) {
@@ -318,7 +330,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 }
                 _ => false,
             };
-            if is_changed || (is_over && content.is_data()) {
+            if is_changed || (is_emptied && content.is_data()) {
                 self.removed.insert_range(stored.sibling.range);
                 if let RedisItemPayload::Total(IncrementTotal { field, .. }) = content
                     && (is_changed || stored.is_visible)
@@ -330,22 +342,23 @@ impl<'a, 'n> Writer<'a, 'n> {
         had_totals
     }
 
-    /// Adds to a number: to the total of this actor (rule R7).
-    fn add(&mut self, field: Option<FieldName<'a>>, by: IncrementValue) {
+    /// Increments a number by adding to this actor's total (rule R7).
+    fn increment_total(&mut self, field: Option<FieldName<'a>>, by: IncrementValue) {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
         let base = text.map_or(Timestamp::default(), |text| text.timestamp);
         let mut added = IncrementTotal {
             field,
-            base: base.max(start_of(self.epoch)),
+            base: base.max(start_timestamp(self.epoch)),
             began: range.dot.counter,
             amount: by,
         };
         let mut totals = cell.into_iter().flat_map(|cell| cell.totals().rev());
-        let own = totals.find(|one| {
-            let dot = one.sibling.range.dot;
-            (one.epoch, dot.actor) == (self.epoch, range.dot.actor)
+        let own = totals.find(|total| {
+            let dot = total.sibling.range.dot;
+            total.epoch == self.epoch
+                && dot.actor == range.dot.actor
                 && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {
@@ -356,38 +369,40 @@ impl<'a, 'n> Writer<'a, 'n> {
             self.removed_unsorted.push(own.sibling.range);
         }
         let replaced = own.map(|own| own.sibling.range.dot);
-        let stays = |dot: &Dot| Some(*dot) != replaced && !self.removed.contains(*dot);
+        let is_retained = |dot: &Dot| Some(*dot) != replaced && !self.removed.contains(*dot);
         if let IncrementValue::Score { seen, .. } = &mut added.amount {
-            let others = cell.into_iter().flat_map(Cell::dots).filter(stays);
+            let others = cell.into_iter().flat_map(Cell::dots).filter(is_retained);
             *seen = fingerprint(others.chain([range.dot]));
         }
-        let text = text.filter(|text| stays(&text.sibling.range.dot));
-        self.put_at(range, RedisItemPayload::Total(added));
-        // A replica that lacks the text would show a wrong number.
+        let text = text.filter(|text| is_retained(&text.sibling.range.dot));
+        self.put_with_dot(range, RedisItemPayload::Total(added));
+        // Include the assignment, because a replica that lacks it would compute a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));
     }
 
     fn write_expiries(&mut self) {
-        let (draft, inputs) = (self.draft, self.inputs);
-        if draft.value().is_none() {
+        let buffer = self.buffer;
+        let inputs = self.inputs;
+        if buffer.value().is_none() {
             return;
         }
         if self.is_new {
-            if draft.expires_ms().is_some() {
-                let first = ExpiryTime::new(draft.expires_ms());
-                let new = SharedExpiry::new(name_of(self.epoch), []);
+            if buffer.expires_ms().is_some() {
+                let first = ExpiryTime::new(buffer.expires_ms());
+                let new = SharedExpiry::new(value_name_of_epoch(self.epoch), []);
                 self.live.push(new.store(first, inputs, self.next_dot));
             }
             return;
         }
-        if !draft.changes().has_new_end {
+        if !buffer.changes().has_new_end {
             return;
         }
         for epoch in self.state.epochs() {
-            let shared = SharedExpiry::new(name_of(epoch), self.state.expiries_of(epoch));
-            let present = shared.present().unwrap_or_default();
-            let new = shared.store(present.changed(draft.expires_ms()), inputs, self.next_dot);
-            shared.remove_earlier(new.range.dot, &mut self.removed);
+            let shared =
+                SharedExpiry::new(value_name_of_epoch(epoch), self.state.expiries_of(epoch));
+            let current = shared.current().unwrap_or_default();
+            let new = shared.store(current.changed(buffer.expires_ms()), inputs, self.next_dot);
+            shared.remove_superseded(new.range.dot, &mut self.removed);
             self.live.push(new);
         }
     }

@@ -140,15 +140,17 @@ fn read_all(record: &Record) {
 }
 
 fn record_of(payloads: Vec<Vec<u8>>) -> Record {
-    let siblings = payloads.into_iter().enumerate();
-    let siblings = siblings.map(|(i, payload)| Sibling {
-        range: DotRange::single(Dot {
-            actor: Actor(i as u128 % 2),
-            counter: i as u64 + 1,
-        }),
-        payload: Bytes::from(payload),
-        expiry: Expiry::default(),
-    });
+    let siblings = payloads
+        .into_iter()
+        .enumerate()
+        .map(|(i, payload)| Sibling {
+            range: DotRange::single(Dot {
+                actor: Actor(i as u128 % 2),
+                counter: i as u64 + 1,
+            }),
+            payload: Bytes::from(payload),
+            expiry: Expiry::default(),
+        });
     Record::from_parts(siblings.collect(), DotSet::new())
 }
 
@@ -175,8 +177,9 @@ fn nearly(right: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 
 /// The entries of one type in the golden file.
 fn golden(sort: &str) -> Vec<Vec<u8>> {
-    let lines = include_str!("../golden.txt").lines();
-    let of = lines.filter_map(|line| line.strip_prefix(sort)?.strip_prefix(' '));
+    let of = include_str!("../golden.txt")
+        .lines()
+        .filter_map(|line| line.strip_prefix(sort)?.strip_prefix(' '));
     let byte =
         |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap();
     of.map(|hex| hex.as_bytes().chunks(2).map(byte).collect())

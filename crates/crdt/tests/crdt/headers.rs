@@ -55,7 +55,8 @@ fn record_after(kind: ValueKind, writes: &[Write]) -> Record {
 
 #[test]
 fn a_header_gives_the_same_change_as_its_record() {
-    let (actor, counter) = (Actor(2), 1);
+    let actor = Actor(2);
+    let counter = 1;
     for kind in [ValueKind::MultiValue, ValueKind::Lww, ValueKind::Redis] {
         for old in &overwrites(kind) {
             let record = record_after(kind, &[write(old), write(old)]);

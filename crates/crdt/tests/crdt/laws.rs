@@ -217,7 +217,8 @@ impl ReplicatedKey {
 
     /// Makes a write at one replica. Returns how many bytes are hidden there afterwards.
     fn write(&mut self, at: usize, line: &str) -> usize {
-        let (replica, write) = (&mut self.replicas[at], write_of(line, self.now_ms));
+        let replica = &mut self.replicas[at];
+        let write = write_of(line, self.now_ms);
         let read = if write.needs_read() {
             replica.record.clone()
         } else {
@@ -304,7 +305,8 @@ fn check_random_histories(kind: ValueKind) {
 
 /// The record must be no larger in the second half of the rounds than in the first one.
 fn check_habit(kind: ValueKind, habit: &WritePattern) {
-    let (mut key, mut most) = (ReplicatedKey::new(kind), [0, 0]);
+    let mut key = ReplicatedKey::new(kind);
+    let mut most = [0, 0];
     let padding = "x".repeat(habit.name_bytes - 5);
     for round in 0..habit.rounds {
         key.now_ms += habit.pause_ms;

@@ -266,10 +266,8 @@ impl World {
                 to,
             } => self.write(by, what, place, read, context, id, to),
             Step::Exchange(a, b) => {
-                let (one, other) = (
-                    self.replicas[a].record.clone(),
-                    self.replicas[b].record.clone(),
-                );
+                let one = self.replicas[a].record.clone();
+                let other = self.replicas[b].record.clone();
                 self.replicas[a].merge(&other);
                 self.replicas[b].merge(&one);
                 let both: Events = self.heard[a].union(&self.heard[b]).copied().collect();
@@ -311,7 +309,8 @@ impl World {
         id: OpIdChoice,
         to: [bool; 3],
     ) {
-        let (mut place, mut what) = (place, what);
+        let mut place = place;
+        let mut what = what;
         let mut named = None;
         if let Edit::Count(change) = what {
             match id {
@@ -390,7 +389,7 @@ impl World {
             }
             _ => at(&reached, inner),
         };
-        let context = context.filter(|_| !self.read.is_empty());
+        let context = if self.read.is_empty() { None } else { context };
         let (context, was_read) = context.map(|i| i.get(&self.read).clone()).unzip();
         let write = common::Write {
             id: named.map(|id| OpId::of(&id.to_string()).unwrap()),
@@ -478,8 +477,11 @@ impl World {
         let actor = self.replicas[by].actor.0;
         if let AddedItem::Count(_, since, _) = &mut adds {
             // An actor continues its total, unless all of it is removed.
-            let own = live.iter().rev().filter(|e| self.heard[by].contains(e));
-            let mut own = own.filter(|e| self.model.events[**e].place == place);
+            let mut own = live
+                .iter()
+                .rev()
+                .filter(|e| self.heard[by].contains(e))
+                .filter(|e| self.model.events[**e].place == place);
             let last = own.find_map(|e| match self.model.events[*e].adds {
                 AddedItem::Count(_, since, _) if since.0 == actor => Some(since),
                 _ => None,
@@ -502,8 +504,9 @@ impl World {
         };
         let is_removal = matches!(adds, AddedItem::Nothing);
         let dots = |e: &Event| &self.model.events[*e].dots;
-        let shown = known.iter().copied();
-        let shown: Events = shown
+        let shown: Events = known
+            .iter()
+            .copied()
             .filter(|e| !dots(e).intersection(there).is_empty())
             .collect();
         let mut removes: Events = match was_read {
@@ -530,8 +533,11 @@ impl World {
         // A counter stores a total, which includes what the actor counted before. Its idempotency
         // records stay.
         let is_count = matches!(adds, AddedItem::Count(..));
-        let new_dots = change.live().iter().map(|s| s.range.dot);
-        let new_dots = new_dots.filter(|dot| !there.contains(*dot));
+        let new_dots = change
+            .live()
+            .iter()
+            .map(|s| s.range.dot)
+            .filter(|dot| !there.contains(*dot));
         let dots = new_dots.take(if is_count { 1 } else { usize::MAX });
         self.model.events.push(HistoryEntry {
             place,

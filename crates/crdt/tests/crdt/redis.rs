@@ -78,7 +78,8 @@ impl Region {
 
 /// Both regions hear of everything.
 fn meet([a, b]: &mut [Region; 2]) {
-    let (first, second) = (a.replica.record.clone(), b.replica.record.clone());
+    let first = a.replica.record.clone();
+    let second = b.replica.record.clone();
     a.replica.merge(&second);
     b.replica.merge(&first);
     assert_eq!(a.replica.record.live(), b.replica.record.live());
@@ -564,8 +565,9 @@ fn windows_and_queues_do_not_grow_with_age() {
         for round in 1..=4_000 {
             meet(&mut regions);
             let now = 1_000_000 + 100 * round;
-            let habit = habit.replace("{now}", &now.to_string());
-            let habit = habit.replace("{old}", &(now - 1_000).to_string());
+            let habit = habit
+                .replace("{now}", &now.to_string())
+                .replace("{old}", &(now - 1_000).to_string());
             let region = &mut regions[round as usize % 2];
             assert_eq!(region.reply(now, &habit).error(), None);
             if [250, 4_000].contains(&round) {

@@ -127,7 +127,8 @@ proptest! {
         let mut theirs: [Register; 3] = Default::default();
         for (counter, (r, from, is_merge)) in steps.into_iter().enumerate() {
             if is_merge {
-                let (record, register) = (ours[from].clone(), theirs[from].clone());
+                let record = ours[from].clone();
+                let register = theirs[from].clone();
                 ours[r].merge(&record);
                 theirs[r].merge(register);
             } else {

@@ -7,7 +7,8 @@ use crate::common::{Replica, START_MS, plain};
 
 #[test]
 fn removed_elements_do_not_return_at_a_replica_that_lacked_them() {
-    let (mut first, mut behind) = (Replica::new(1), Replica::new(2));
+    let mut first = Replica::new(1);
+    let mut behind = Replica::new(2);
     let names = |group: u8| {
         (0..1_000)
             .map(|n| format!("{group}{n:200}"))

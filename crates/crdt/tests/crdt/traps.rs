@@ -14,7 +14,8 @@ use crate::common::{self, Replica, START_MS, add, plain};
 #[test]
 fn a_register_with_the_server_as_actor_loses_a_write() {
     let mut register: MVReg<&str, u8> = MVReg::new();
-    let (one, other) = (register.read_ctx(), register.read_ctx());
+    let one = register.read_ctx();
+    let other = register.read_ctx();
     register.apply(register.write("one", one.derive_add_ctx(1)));
     register.apply(register.write("other", other.derive_add_ctx(1)));
     assert_eq!(register.read().val, ["other"], "one write is lost");
@@ -29,7 +30,8 @@ fn a_dot_that_is_generated_twice_empties_a_set() {
         set.apply(set.add(element, set.read_ctx().derive_add_ctx(1u8)));
         set
     };
-    let (mut one, other) = (of("one"), of("other"));
+    let mut one = of("one");
+    let other = of("other");
     one.merge(other);
     assert!(one.read().val.is_empty(), "both elements are lost");
 }
@@ -52,7 +54,8 @@ fn a_removed_counter_in_a_map_returns_with_its_old_total() {
     let hits = one.get(&"hits").val.unwrap().read();
     assert_eq!(hits, 105.into(), "the correct value is 5");
 
-    let (mut one, mut other) = (Replica::new(1), Replica::new(2));
+    let mut one = Replica::new(1);
+    let mut other = Replica::new(2);
     let count = |by| plain(common::at(&["hits_counter"], Operation::Increment(by)));
     let write = |by: &mut Replica, write| {
         by.write(Kind::Map, &write, &Record::new(), START_MS)

@@ -10,20 +10,21 @@ use crate::scenario::Scenario;
 
 const PUTS: usize = 300;
 const VALUE_BYTES: usize = 1024;
-/// How long the traffic of idle regions is measured. Also the wait for the replication traffic that
-/// follows a put.
+/// How long idle traffic is measured, and how long replication traffic gets to drain.
 const QUIET: Duration = Duration::from_secs(4);
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let client = scenario.client(Region::Eu);
     let paused = scenario.shop.pause().await;
-    // Writes that the other clients made last may still be on their way to the other regions.
+    // The workload's last writes may still be replicating to the other regions.
     tokio::time::sleep(QUIET).await;
-    let (began, before) = (Instant::now(), scenario.regions.bytes_between());
+    let began = Instant::now();
+    let before = scenario.regions.bytes_between();
     tokio::time::sleep(QUIET).await;
     let idle = (scenario.regions.bytes_between() - before) as f64 / began.elapsed().as_secs_f64();
 
-    let (began, before) = (Instant::now(), scenario.regions.bytes_between());
+    let began = Instant::now();
+    let before = scenario.regions.bytes_between();
     for number in 0..PUTS {
         let key = Key::new(DataType::MultiValue, "profiles", format!("photo-{number}"));
         let mut value = [0; VALUE_BYTES];
@@ -38,17 +39,17 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let all = (scenario.regions.bytes_between() - before) as f64;
     drop(paused);
 
-    let each = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
-    let times = each / VALUE_BYTES as f64;
+    let bytes_per_put = (all - idle * began.elapsed().as_secs_f64()) / PUTS as f64;
+    let amplification = bytes_per_put / VALUE_BYTES as f64;
     scenario.view.print_paragraph(&format!(
-        "Cross-region traffic: {each:.0} bytes per put, {times:.1} times the value size ({PUTS} \
-         puts of {VALUE_BYTES} random bytes from eu to two remote regions). Idle traffic: {:.1} \
-         kB/s.",
+        "Cross-region traffic: {bytes_per_put:.0} bytes per put, {amplification:.1} times the \
+         value size ({PUTS} puts of {VALUE_BYTES} random bytes from eu to two remote regions). \
+         Idle traffic: {:.1} kB/s.",
         idle / 1000.0
     ));
     scenario.report.add(
         "cross-region bytes per 1,024-byte put",
-        format!("{each:.0}"),
+        format!("{bytes_per_put:.0}"),
     );
     Ok(())
 }

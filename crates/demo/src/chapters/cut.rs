@@ -7,23 +7,24 @@ use crate::regions::Region;
 use crate::scenario::Scenario;
 use crate::view::RegionState;
 
-/// Each side's writes per round during the partition, and the number of rounds.
+/// The stock change that each side applies per round during the partition.
 const SOLD: [(Region, i64); 2] = [(Region::Eu, -1), (Region::Ap, -10)];
 const ROUNDS: i64 = 4;
 const LAMPS: i64 = 100;
 
-fn lamps() -> Key {
+fn stock_key() -> Key {
     Key::new(DataType::Counter, "stock", "lamps")
 }
 
-fn profile() -> Key {
+fn profile_key() -> Key {
     Key::new(DataType::MultiValue, "profiles", "ada")
 }
 
-/// Both sides keep accepting writes, so their values diverge.
-pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
+/// Isolates `ap`. Both sides keep accepting writes, so their values diverge.
+pub(super) async fn partition(scenario: &mut Scenario) -> Result<(), String> {
     let failed = |error| format!("write failed: {error}");
-    let (lamps, profile) = (lamps(), profile());
+    let lamps = stock_key();
+    let profile = profile_key();
     let eu = scenario.client(Region::Eu);
     let stocked = scenario.shop.count(&eu, &lamps, LAMPS).await;
     stocked.map_err(failed)?;
@@ -31,12 +32,12 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
     let moved_in = scenario.shop.replace(&eu, &profile, &home).await;
     moved_in.map_err(failed)?;
     let home = Value::Texts([home].into());
-    scenario.appears(Region::Ap, &profile, &home).await?;
+    scenario.wait_for_value(Region::Ap, &profile, &home).await?;
     scenario
-        .appears(Region::Ap, &lamps, &Value::Count(LAMPS))
+        .wait_for_value(Region::Ap, &lamps, &Value::Count(LAMPS))
         .await?;
 
-    scenario.regions.cut_off(Region::Ap);
+    scenario.regions.isolate(Region::Ap);
     scenario
         .view
         .set_state(Region::Ap, RegionState::Partitioned);
@@ -51,30 +52,31 @@ pub(super) async fn part(scenario: &mut Scenario) -> Result<(), String> {
                 moved.map_err(failed)?;
             }
         }
-        scenario.watch(5).await;
-        let [eu, ap] = [Region::Eu, Region::Ap];
-        let (eu, ap) = (
-            scenario.held(eu, &lamps).await?,
-            scenario.held(ap, &lamps).await?,
-        );
+        scenario.pause_for_viewer(5).await;
+        let eu = scenario.read_local_value(Region::Eu, &lamps).await?;
+        let ap = scenario.read_local_value(Region::Ap, &lamps).await?;
         if eu == ap {
             return Err(format!(
                 "expected counters to diverge during the partition, but both equal {}",
-                plain(&eu)
+                format_value(&eu)
             ));
         }
-        let line = format!("stock counter: eu={}, ap={}", plain(&eu), plain(&ap));
+        let line = format!(
+            "stock counter: eu={}, ap={}",
+            format_value(&eu),
+            format_value(&ap)
+        );
         scenario.view.print_line(line);
     }
     for region in [Region::Eu, Region::Ap] {
-        let held = scenario.held(region, &profile).await?;
-        let line = format!("user profile in {}: {}", region.name(), plain(&held));
+        let held = scenario.read_local_value(region, &profile).await?;
+        let line = format!("user profile in {}: {}", region.name(), format_value(&held));
         scenario.view.print_line(line);
     }
     Ok(())
 }
 
-/// The link carries packets again, and all nodes become equal.
+/// Heals the partition, and waits for all replicas to converge.
 pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
     scenario.regions.heal();
     scenario.view.set_state(Region::Ap, RegionState::CatchingUp);
@@ -85,12 +87,12 @@ pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
     let sold: i64 = SOLD.iter().map(|(_, by)| by * ROUNDS).sum();
     for region in [Region::Eu, Region::Ap] {
         let name = region.name();
-        let lamps = scenario.held(region, &lamps()).await?;
-        let profile = scenario.held(region, &profile()).await?;
+        let lamps = scenario.read_local_value(region, &stock_key()).await?;
+        let profile = scenario.read_local_value(region, &profile_key()).await?;
         let line = format!(
             "{name}: stock counter: {}, user profile: {}",
-            plain(&lamps),
-            plain(&profile)
+            format_value(&lamps),
+            format_value(&profile)
         );
         scenario.view.print_line(line);
     }
@@ -103,7 +105,7 @@ pub(super) async fn heal(scenario: &mut Scenario) -> Result<(), String> {
     Ok(())
 }
 
-fn plain(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::Count(count) => count.to_string(),
         Value::Texts(texts) => {

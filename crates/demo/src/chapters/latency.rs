@@ -1,4 +1,4 @@
-//! The latency of a write at each consistency level, beside the round trips to the other regions.
+//! Write latency at each consistency level, compared with the round-trip times to other regions.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use quorate_client::Quorum;
 
 use crate::record::{DataType, Key};
 use crate::regions::Region;
-use crate::samples::{format_ms, median, ms};
+use crate::samples::{as_millis_f64, format_ms, median};
 use crate::scenario::Scenario;
 
 const LEVELS: [(&str, Quorum); 4] = [
@@ -37,7 +37,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
                 let began = Instant::now();
                 let done = scenario.shop.put(&client, &key, b"measured", level).await;
                 done.map_err(|error| format!("write with w={name} failed: {error}"))?;
-                took.push(ms(began.elapsed()));
+                took.push(as_millis_f64(began.elapsed()));
             }
             let took = median(took).unwrap_or_default();
             line += &format!("{:>1$}", format_ms(took), width(name));

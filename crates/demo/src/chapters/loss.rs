@@ -7,11 +7,11 @@ use quorate_client::Session;
 
 use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
-use crate::samples::{format_ms, ms};
+use crate::samples::{as_millis_f64, format_ms};
 use crate::scenario::Scenario;
 use crate::view::RegionState;
 
-/// How long the clients of a region may take until a write is acknowledged.
+/// The timeout for each region's clients to get a write acknowledged during the outage.
 const WRITE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
@@ -24,20 +24,23 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     // Wait until the write has reached another region. Otherwise it would be unavailable until the
     // killed region returns.
     let cart = Value::Texts([item.clone()].into());
-    scenario.appears(Region::Eu, &key, &cart).await?;
+    scenario.wait_for_value(Region::Eu, &key, &cart).await?;
 
     scenario.regions.kill(Region::Us);
     scenario.view.set_state(Region::Us, RegionState::Down);
     let killed = Instant::now();
-    let cart = client.bucket(key.bucket).set(&key.name).get().await;
-    let cart =
-        cart.map_err(|error| format!("read failed after failover from region 'us': {error}"))?;
+    let cart = client
+        .bucket(key.bucket)
+        .set(&key.name)
+        .get()
+        .await
+        .map_err(|error| format!("read failed after failover from region 'us': {error}"))?;
     if !cart.contains(&item) {
         return Err(format!(
             "read-your-writes violation in region 'us': wrote '{item}', read {cart:?}"
         ));
     }
-    let after = format_ms(ms(killed.elapsed()));
+    let after = format_ms(as_millis_f64(killed.elapsed()));
     scenario.view.print_paragraph(&format!(
         "Killed all nodes in region 'us'. Client failover completed in {after}."
     ));
@@ -45,12 +48,12 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let before = scenario.shop.record.totals();
     let samples = &scenario.shop.samples;
     let written = Region::ALL.map(|region| (region, samples.writes(region)));
-    scenario.watch(12).await;
-    let until = Instant::now() + WRITE_MAX;
+    scenario.pause_for_viewer(12).await;
+    let deadline = Instant::now() + WRITE_MAX;
     let mut since = Vec::new();
     for (region, before) in written {
         while samples.writes(region) == before {
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(format!(
                     "no writes acknowledged for clients in region '{}' during the outage",
                     region.name()
@@ -74,7 +77,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
 
     scenario.regions.restart(Region::Us);
     scenario.view.set_state(Region::Us, RegionState::CatchingUp);
-    scenario.regions.ready(&[Region::Us]).await?;
+    scenario.regions.wait_until_ready(&[Region::Us]).await?;
     scenario.converge(Instant::now(), "region recovery").await?;
     scenario.view.set_state(Region::Us, RegionState::Connected);
     Ok(())

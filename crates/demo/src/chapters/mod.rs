@@ -12,10 +12,10 @@ use console::style;
 
 use crate::scenario::Scenario;
 
-/// The last chapter.
+/// The number of the last chapter.
 pub(crate) const LAST: u8 = 8;
 
-/// The title of each chapter, and what to look at.
+/// Each chapter's title and one-line summary.
 const CHAPTERS: [(&str, &str); LAST as usize] = [
     (
         "Consistency levels",
@@ -56,8 +56,8 @@ pub(crate) fn title(number: u8) -> String {
     format!("{number}. {}", CHAPTERS[usize::from(number) - 1].0)
 }
 
-/// The chapters to run when the user asks for this one. Chapter 4 heals the partition that chapter
-/// 3 makes.
+/// Returns the chapters to run for the `--chapter` option. Chapters 3 and 4 run together, because 4
+/// heals the partition that 3 creates.
 pub(crate) fn selected(chapter: Option<u8>) -> Vec<u8> {
     match chapter {
         None => (1..=LAST).collect(),
@@ -71,16 +71,16 @@ pub(crate) fn selected(chapter: Option<u8>) -> Vec<u8> {
 /// # Errors
 /// Describes which expectation of the chapter failed.
 pub(crate) async fn run(scenario: &mut Scenario, number: u8) -> Result<(), String> {
-    let (_, look) = CHAPTERS[usize::from(number) - 1];
+    let (_, summary) = CHAPTERS[usize::from(number) - 1];
     scenario.view.print_line("");
     let heading = style(title(number)).bold();
     scenario.view.print_line(heading.to_string());
-    scenario.view.print_paragraph(look);
-    scenario.shop.samples.chapter(number);
+    scenario.view.print_paragraph(summary);
+    scenario.shop.samples.record_chapter(number);
     match number {
         1 => latency::run(scenario).await,
         2 => spread::run(scenario).await,
-        3 => cut::part(scenario).await,
+        3 => cut::partition(scenario).await,
         4 => cut::heal(scenario).await,
         5 => residency::run(scenario).await,
         6 => loss::run(scenario).await,
@@ -88,6 +88,6 @@ pub(crate) async fn run(scenario: &mut Scenario, number: u8) -> Result<(), Strin
         _ => relocation::run(scenario).await,
     }?;
     // Gives the viewer time to read the result.
-    scenario.watch(6).await;
+    scenario.pause_for_viewer(6).await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Online change of the replication: a keyspace moves from `eu` to `us`, with its home region.
+//! Online keyspace relocation: the replicas and the home region move from `eu` to `us`.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use quorate_tests::marks::{MARK_BYTES, random_text};
 
 use crate::record::{DataType, Key, MOVED, WriteOutcome};
 use crate::regions::Region;
-use crate::samples::{format_ms, median, ms};
+use crate::samples::{as_millis_f64, format_ms, median};
 use crate::scenario::Scenario;
 use crate::workload;
 
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     workload::create_bucket(&scenario.clients, MOVED, |bucket| {
-        let in_eu = workload::by_region(bucket).regions([Region::Eu.name()]);
+        let in_eu = workload::with_local_quorums(bucket).regions([Region::Eu.name()]);
         in_eu.keyspace("shop")
     })
     .await?;
@@ -32,7 +32,8 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     };
     orders.measure(Region::Eu).await?;
 
-    let (began, before) = (Instant::now(), orders.count.get());
+    let began = Instant::now();
+    let before = orders.count.get();
     let has_moved = Cell::new(false);
     let change = async {
         let moved = move_to_us(orders.scenario).await;
@@ -42,13 +43,14 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     let load = async {
         while !has_moved.get() {
             for region in HOMES {
-                orders.place(region).await?;
+                orders.place_order(region).await?;
             }
         }
         Ok::<(), String>(())
     };
     tokio::try_join!(change, load)?;
-    let (took, written) = (began.elapsed().as_secs_f64(), orders.count.get() - before);
+    let took = began.elapsed().as_secs_f64();
+    let written = orders.count.get() - before;
     orders.scenario.view.print_paragraph(&format!(
         "Keyspace moved out of region 'eu' in {took:.1} s ({written} concurrent writes, 0 \
          failed)."
@@ -60,7 +62,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     Ok(())
 }
 
-/// Stages and applies the change, and waits until `eu` has purged the set.
+/// Stages and applies the change, and waits until `eu` has purged the keyspace.
 async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
     for line in [
         "keyspace alter shop --regions us --home us",
@@ -69,7 +71,7 @@ async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
         scenario.view.print_line(format!("$ quorate {line}"));
         scenario.regions.quorate(line).await?;
     }
-    let until = Instant::now() + MOVE_MAX;
+    let deadline = Instant::now() + MOVE_MAX;
     loop {
         let progress = scenario.regions.quorate("cluster progress -o json").await?;
         let report: serde_json::Value = serde_json::from_str(&progress)
@@ -78,7 +80,7 @@ async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
         if keyspace_purges.any(|keyspace_purge| keyspace_purge["free"] == true) {
             return Ok(());
         }
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             return Err(format!("keyspace relocation timed out:\n{progress}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -88,21 +90,22 @@ async fn move_to_us(scenario: &Scenario) -> Result<(), String> {
 /// The clients that write orders.
 struct OrderWorkload<'a> {
     scenario: &'a Scenario,
-    /// The beginning of every value.
+    /// The prefix of every value, used to find the values in data files.
     mark: String,
     count: Cell<u32>,
 }
 
 impl OrderWorkload<'_> {
-    /// Writes a new order, on condition that its key is absent. Returns the latency.
-    async fn place(&self, region: Region) -> Result<Duration, String> {
+    /// Writes a new order with a conditional put. Returns the latency.
+    async fn place_order(&self, region: Region) -> Result<Duration, String> {
         let number = self.count.replace(self.count.get() + 1);
         let key = Key::new(DataType::MultiValue, MOVED, format!("order-{number}"));
         let text = format!("{}, number {number}", self.mark);
-        let (bucket, began) = (self.scenario.client(region).bucket(MOVED), Instant::now());
+        let bucket = self.scenario.client(region).bucket(MOVED);
+        let began = Instant::now();
         let done = bucket.put(&key.name, text.clone()).if_absent().await;
         let record = &self.scenario.shop.record;
-        record.wrote(&key, &text, &[], WriteOutcome::of(&done));
+        record.record_write(&key, &text, &[], WriteOutcome::of(&done));
         done.map_err(|error| format!("failed to write order in {}: {error}", region.name()))?;
         Ok(began.elapsed())
     }
@@ -113,7 +116,7 @@ impl OrderWorkload<'_> {
         for region in HOMES {
             let mut took = Vec::new();
             for _ in 0..WRITES {
-                took.push(ms(self.place(region).await?));
+                took.push(as_millis_f64(self.place_order(region).await?));
             }
             let took = format_ms(median(took).unwrap_or_default());
             latencies.push(format!("{took} in {}", region.name()));
@@ -121,7 +124,8 @@ impl OrderWorkload<'_> {
         let files_in = |region| self.scenario.regions.files_with(region, &self.mark);
         let at_home = files_in(home);
         let elsewhere: usize = home.others().map(files_in).iter().sum();
-        let (home, latencies) = (home.name(), latencies.join(", and "));
+        let home = home.name();
+        let latencies = latencies.join(", and ");
         self.scenario.view.print_paragraph(&format!(
             "Home region: {home}. Conditional write latency: {latencies}. Data files with order \
              records: {at_home} in {home}, {elsewhere} in other regions."

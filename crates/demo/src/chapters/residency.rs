@@ -1,4 +1,4 @@
-//! Data residency: a bucket stays in `eu`, even while a node there is down.
+//! Data residency: a bucket's data remains in `eu`, even while a node in that region is down.
 
 use quorate_client::Quorum;
 use quorate_tests::marks::{MARK_BYTES, random_text};
@@ -13,7 +13,7 @@ const PATIENTS: usize = 50;
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     workload::create_bucket(&scenario.clients, RESTRICTED, |bucket| {
-        workload::by_region(bucket).regions([Region::Eu.name()])
+        workload::with_local_quorums(bucket).regions([Region::Eu.name()])
     })
     .await?;
 
@@ -35,8 +35,8 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
                 .shop
                 .put(&client, &key, value.as_bytes(), Quorum::Local)
         };
-        // The node that was killed may have received this write. Its outcome is then unknown, so
-        // the client repeats it.
+        // The killed node may have received this write. The outcome is then unknown, so the client
+        // retries.
         let done = match put().await {
             Err(error) if error.is_outcome_unknown() => put().await,
             done => done,
@@ -45,7 +45,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
     }
     // Wait, because a faulty hinted handoff or anti-entropy would need time to copy data to the
     // other regions.
-    scenario.watch(12).await;
+    scenario.pause_for_viewer(12).await;
 
     let [eu, us, ap] = Region::ALL.map(|region| scenario.regions.files_with(region, &mark));
     scenario.view.print_paragraph(&format!(
@@ -56,7 +56,7 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         .report
         .add("data residency violations (files)", (us + ap).to_string());
     scenario.regions.start_node(down);
-    scenario.regions.ready(&[Region::Eu]).await?;
+    scenario.regions.wait_until_ready(&[Region::Eu]).await?;
     scenario.view.set_state(Region::Eu, RegionState::Connected);
     if eu == 0 {
         return Err("region-restricted data not found in region 'eu'".into());

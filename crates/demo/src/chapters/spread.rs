@@ -6,7 +6,7 @@ use quorate_client::Quorum;
 
 use crate::record::{DataType, Key, Value};
 use crate::regions::Region;
-use crate::samples::{format_ms, ms};
+use crate::samples::{as_millis_f64, format_ms};
 use crate::scenario::Scenario;
 
 pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
@@ -22,18 +22,28 @@ pub(super) async fn run(scenario: &mut Scenario) -> Result<(), String> {
         let done = done.await.map(|()| began.elapsed());
         done.map_err(|error| format!("write failed in region 'eu': {error}"))
     };
-    let appears = |region| {
-        let (scenario, key, value) = (&*scenario, &key, &value);
+    let time_until_visible = |region| {
+        let scenario = &*scenario;
+        let key = &key;
+        let value = &value;
         async move {
-            scenario.appears(region, key, value).await?;
+            scenario.wait_for_value(region, key, value).await?;
             Ok(began.elapsed())
         }
     };
-    let (written, us, ap) = tokio::try_join!(written, appears(Region::Us), appears(Region::Ap))?;
-    let line = format!("eu: acknowledged after {}", format_ms(ms(written)));
+    let (written, us, ap) = tokio::try_join!(
+        written,
+        time_until_visible(Region::Us),
+        time_until_visible(Region::Ap)
+    )?;
+    let line = format!(
+        "eu: acknowledged after {}",
+        format_ms(as_millis_f64(written))
+    );
     scenario.view.print_line(line);
     for (region, after) in [(Region::Us, us), (Region::Ap, ap)] {
-        let (name, after) = (region.name(), format_ms(ms(after)));
+        let name = region.name();
+        let after = format_ms(as_millis_f64(after));
         let delay = Region::Eu.delay_to(region).as_millis();
         let line = format!("{name}: visible after {after} (link latency {delay} ms)");
         scenario.view.print_line(line);

@@ -1,17 +1,17 @@
 //! Bearer token authentication (RFC 6750), and protection against CSRF and DNS rebinding.
 //!
 //! Every request passes [`AccessRules::check`] before its body is read. A request with a bearer
-//! token may do what the token's credential allows. A request without one may do everything, unless
-//! the rules require a token.
+//! token has the permissions of the token's credential. A request without one is unrestricted,
+//! unless the rules require a token.
 //!
-//! A gateway without tokens on a developer's machine must also be safe from web pages, because
-//! every page that a browser shows can send requests to `127.0.0.1`:
+//! A gateway that runs without tokens on a developer's machine must also be protected from web
+//! pages, because any page can make the browser send requests to `127.0.0.1`:
 //!
-//! - A page can send a request. But the browser adds the page's `Origin`, or says in
-//!   `Sec-Fetch-Site` that the page belongs to another site. Such requests are rejected.
-//! - By DNS rebinding, an attacker's host name can resolve to `127.0.0.1`. The browser then takes
-//!   page and gateway for the same site. But the `Host` header still has the attacker's name, so
-//!   unknown names are rejected.
+//! - Cross-site requests carry the page's `Origin`, or are marked by the browser in
+//!   `Sec-Fetch-Site`. They are rejected.
+//! - With DNS rebinding, an attacker's host name resolves to `127.0.0.1`, so the browser treats the
+//!   page and the gateway as the same site. The `Host` header still contains the attacker's name,
+//!   so unknown hosts are rejected.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -30,10 +30,10 @@ use crate::shared::access::{AccessRules, RequestCredential, RouteScope};
 use crate::shared::backend::Backend;
 use crate::shared::resource_pool::ClientAddress;
 
-/// Browsers say in this header whether the page belongs to the same site.
+/// The header in which browsers report whether a request comes from the same site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The headers of responses that pages of other origins may read.
+/// The response headers that cross-origin pages may read.
 const EXPOSED_HEADERS: [HeaderName; 7] = [
     CONTENT_RANGE,
     ETAG,
@@ -45,8 +45,8 @@ const EXPOSED_HEADERS: [HeaderName; 7] = [
 ];
 
 impl AccessRules {
-    /// Lets browsers show the responses to pages of the allowed origins.
-    pub(crate) fn cors(&self) -> CorsLayer {
+    /// Returns the CORS layer that lets pages of the allowed origins read responses.
+    pub(crate) fn cors_layer(&self) -> CorsLayer {
         let origins = self.origins.iter().filter_map(|origin| origin.parse().ok());
         CorsLayer::new()
             .allow_origin(AllowOrigin::list(origins))
@@ -61,56 +61,61 @@ impl AccessRules {
             .expose_headers(EXPOSED_HEADERS)
     }
 
-    /// Checks who sent a request. Returns its credential, or `None` if it needs none.
+    /// Authenticates a request. Returns its credential, or `None` if it needs none.
     pub(crate) async fn check(
         &self,
         backend: &dyn Backend,
         parts: &Parts,
     ) -> Result<Option<RequestCredential>, Problem> {
-        let token = self.token_of(parts).inspect_err(|problem| {
+        let token = self.check_and_extract_token(parts).inspect_err(|problem| {
             if problem.status() == StatusCode::UNAUTHORIZED {
-                anonymous(parts).authentication_failed(&"missing token");
+                anonymous_actor(parts).authentication_failed(&"missing token");
             } else {
-                anonymous(parts).authorization_failed("request", &problem.detail());
+                anonymous_actor(parts).authorization_failed("request", &problem.detail());
             }
         })?;
         let Some(token) = token else {
             return Ok(None);
         };
-        let sender = RequestCredential::of(backend, token).await;
-        let sender = sender.inspect_err(|denied| anonymous(parts).credential_denied(denied))?;
-        Ok(Some(sender))
+        let credential = RequestCredential::authenticate(backend, token)
+            .await
+            .inspect_err(|error| anonymous_actor(parts).credential_denied(error))?;
+        Ok(Some(credential))
     }
 
     /// Checks a request's route, origin and host. Returns its token, or `None` if it needs none.
-    fn token_of<'a>(&self, parts: &'a Parts) -> Result<Option<&'a str>, Problem> {
-        if is_public(parts.uri.path()) {
+    fn check_and_extract_token<'a>(&self, parts: &'a Parts) -> Result<Option<&'a str>, Problem> {
+        if is_public_path(parts.uri.path()) {
             return Ok(None);
         }
-        let elsewhere = match (self.routes, is_admin(parts.uri.path())) {
+        let other_listener = match (self.routes, is_admin_path(parts.uri.path())) {
             (RouteScope::Clients, true) => Some("administrators (admin_listen)"),
             (RouteScope::Administrators, false) => Some("clients (http_listen)"),
             _ => None,
         };
-        if let Some(whose) = elsewhere {
+        if let Some(listener) = other_listener {
             return Err(Problem::new(
                 ProblemKind::PermissionDenied,
-                format!("route not available on this listener; use the address for {whose}."),
+                format!("route not available on this listener; use the address for {listener}."),
             ));
         }
-        let host = parts.uri.authority().map(|authority| authority.as_str());
-        let host = host.or(text(&parts.headers, HOST));
-        let site = text(&parts.headers, SEC_FETCH_SITE);
-        match text(&parts.headers, ORIGIN) {
+        let host = parts
+            .uri
+            .authority()
+            .map(|authority| authority.as_str())
+            .or(header_text(&parts.headers, HOST));
+        let site = header_text(&parts.headers, SEC_FETCH_SITE);
+        match header_text(&parts.headers, ORIGIN) {
             Some(origin) => self.check_origin(origin, host)?,
-            // Browsers send no origin with a request for an image or a script.
+            // Browsers omit `Origin` when they load an image or a script.
             None if matches!(site, Some("cross-site" | "same-site")) => {
-                return Err(foreign("another site"));
+                return Err(origin_not_allowed("another site"));
             }
             None => {}
         }
-        // Other schemes are for a proxy in front of the gateway.
-        match text(&parts.headers, AUTHORIZATION).and_then(bearer_token) {
+        // Other authorization schemes are ignored: they are meant for a proxy in front of the
+        // gateway.
+        match header_text(&parts.headers, AUTHORIZATION).and_then(bearer_token) {
             Some("") => Err(unauthenticated(
                 "invalid Authorization header: empty bearer token.",
             )),
@@ -126,26 +131,29 @@ impl AccessRules {
     fn check_origin(&self, origin: &str, host: Option<&str>) -> Result<(), Problem> {
         let is_own = origin
             .split_once("://")
-            .is_some_and(|(_, from)| host == Some(from));
+            .is_some_and(|(_, origin_host)| host == Some(origin_host));
         if is_own || self.origins.iter().any(|allowed| allowed == origin) {
             return Ok(());
         }
-        Err(foreign(origin))
+        Err(origin_not_allowed(origin))
     }
 
     fn check_host(&self, host: Option<&str>) -> Result<(), Problem> {
-        // Browsers always send it, so a request without it is no DNS rebinding.
+        // Browsers always send `Host`, so a request without it cannot be a DNS rebinding attack.
         let Some(host) = host else {
             return Ok(());
         };
-        let name = name_of(host);
+        let name = strip_port(host);
         let is_address = name.parse::<Ipv4Addr>().is_ok()
             || name
                 .strip_prefix('[')
                 .and_then(|name| name.strip_suffix(']'))
                 .is_some_and(|name| name.parse::<Ipv6Addr>().is_ok());
-        let is_known = |known: &String| known.eq_ignore_ascii_case(name);
-        if is_address || name.eq_ignore_ascii_case("localhost") || self.hosts.iter().any(is_known) {
+        let is_configured = self
+            .hosts
+            .iter()
+            .any(|known| known.eq_ignore_ascii_case(name));
+        if is_address || name.eq_ignore_ascii_case("localhost") || is_configured {
             return Ok(());
         }
         Err(Problem::new(
@@ -158,19 +166,20 @@ impl AccessRules {
     }
 }
 
-/// Whether anybody may request this path. Load balancers and supervisors do, under any host name.
-pub(super) fn is_public(path: &str) -> bool {
+/// Whether the path is exempt from access checks. Load balancers and supervisors request such paths
+/// under any host name.
+pub(super) fn is_public_path(path: &str) -> bool {
     matches!(path, "/healthz" | "/readyz" | openapi::PATH)
-        || console::StaticAsset::at(path).is_some()
+        || console::StaticAsset::for_path(path).is_some()
 }
 
-pub(super) fn is_admin(path: &str) -> bool {
-    let below = path.strip_prefix("/v1/cluster");
-    path == "/metrics" || below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+pub(super) fn is_admin_path(path: &str) -> bool {
+    let subpath = path.strip_prefix("/v1/cluster");
+    path == "/metrics" || subpath.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The sender of a request before authentication, for the audit log.
-fn anonymous(parts: &Parts) -> Actor<'static> {
+/// Returns the audit log identity of an unauthenticated client.
+fn anonymous_actor(parts: &Parts) -> Actor<'static> {
     Actor {
         credential: None,
         address: parts.extensions.get().copied().map(ClientAddress::address),
@@ -178,19 +187,18 @@ fn anonymous(parts: &Parts) -> Actor<'static> {
     }
 }
 
-fn foreign(origin: &str) -> Problem {
+fn origin_not_allowed(origin: &str) -> Problem {
     Problem::new(
         ProblemKind::OriginNotAllowed,
         format!("cross-origin request from {origin} not allowed; add the origin to http_origins."),
     )
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or(""))
 }
 
-/// The host without its port.
-fn name_of(host: &str) -> &str {
+fn strip_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
         _ => host,
@@ -207,10 +215,10 @@ fn unauthenticated(detail: &str) -> Problem {
 }
 
 impl From<AuthError> for Problem {
-    fn from(denied: AuthError) -> Self {
-        match denied {
-            AuthError::NotLoaded => Rejection::Recovering(denied.to_string()).into(),
-            _ => unauthenticated(&format!("authentication failed: {denied}.")),
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::NotLoaded => Rejection::Recovering(error.to_string()).into(),
+            _ => unauthenticated(&format!("authentication failed: {error}.")),
         }
     }
 }
@@ -272,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_follow_the_scheme_bearer() {
+    fn only_the_bearer_scheme_yields_a_token() {
         assert_eq!(bearer_token("Bearer abc"), Some("abc"));
         assert_eq!(bearer_token("bearer  abc "), Some("abc"));
         assert_eq!(bearer_token("Bearer"), Some(""));

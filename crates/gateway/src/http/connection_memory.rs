@@ -1,11 +1,11 @@
-//! Charges the buffers of unauthenticated connections to the pool for request memory.
+//! Charges the buffers of unauthenticated connections to the request memory pool.
 //!
 //! A client presents its token only at the end of its headers, so rejecting new connections at the
 //! limit would also lock out valid tokens. Instead, the oldest charged connection of the busiest
 //! address is closed. That is safe, because none of its requests has reached the store.
 //!
-//! A connection is charged after each poll. So a request that arrives in one piece authenticates
-//! before it needs any memory.
+//! A connection is charged after each poll, so a request that arrives in a single read is
+//! authenticated before it is charged.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -21,8 +21,8 @@ use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 /// connections and probes are never evicted.
 const FREE_BYTES: usize = 16 << 10;
 
-/// This much of all charges together is not taken from the pool. So a new connection can still send
-/// large headers, and present its token, while bodies fill the pool.
+/// The part of the total charge that is not reserved from the pool. It lets a new connection send
+/// large headers and present its token even while request bodies fill the pool.
 const FLOOR_BYTES: usize = 1 << 20;
 
 /// hyper doubles its read buffer ahead of the input, and TLS has another buffer.
@@ -34,10 +34,11 @@ const BUFFER_BYTES_MAX: usize = 512 << 10;
 /// The largest decoded size of an HTTP/2 header block. With HPACK, 2 KiB of input can reach it.
 const HEADER_BLOCK_BYTES: usize = 256 << 10;
 
-/// The task and the state of an HTTP/2 stream, without its headers.
+/// The memory used by an HTTP/2 stream's task and state, excluding its headers.
 const STREAM_BYTES: usize = 6 << 10;
 
-/// Nothing panics under these locks, except a connection's future, which is then dropped.
+/// Locks a mutex, ignoring poisoning. Only a connection's future can panic under these locks, and
+/// it is then dropped.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -54,10 +55,10 @@ pub(super) struct RequestMemory {
 struct Charges {
     /// The sum of all charges.
     total_bytes: usize,
-    /// The part of that sum above [`FLOOR_BYTES`]. It has no address, because valid clients may
-    /// share the attacker's.
+    /// Reserves the part of `total_bytes` above [`FLOOR_BYTES`]. It is not attributed to an
+    /// address, because legitimate clients may share the attacker's address.
     permit: ResourcePermit,
-    /// The oldest first. No queue is empty.
+    /// The charges per client address, oldest first. No queue is empty.
     by_address: BTreeMap<ClientAddress, VecDeque<Charge>>,
 }
 
@@ -112,7 +113,7 @@ impl Charges {
         let (client, _) = self
             .by_address
             .iter()
-            .max_by_key(|(_, charges)| charges.iter().map(|it| it.bytes).sum::<usize>())?;
+            .max_by_key(|(_, charges)| charges.iter().map(|charge| charge.bytes).sum::<usize>())?;
         self.remove(*client, 0)
     }
 }
@@ -131,8 +132,8 @@ impl RequestMemory {
         })
     }
 
-    /// Adds `bytes` to the charge of a connection, and evicts connections until that fits. Returns
-    /// false if this connection has to close.
+    /// Adds `bytes` to a connection's charge, evicting connections until the total fits. Returns
+    /// false if this connection must close.
     fn charge(&self, connection: &Arc<EvictableConnection>, bytes: usize, waker: &Waker) -> bool {
         if bytes > self.unauthenticated_bytes_max {
             return false;
@@ -159,8 +160,9 @@ impl RequestMemory {
     }
 }
 
-/// A connection's future, until it is authenticated. An eviction drops the future directly. If its
-/// own task had to do that, the buffers would wait in the run queue behind the attack.
+/// Holds a connection's future until it is authenticated. Eviction drops the future directly,
+/// because the connection's own task would wait in the run queue behind the attacker's traffic, and
+/// keep the buffers allocated meanwhile.
 struct EvictableConnection {
     future: Mutex<Option<BoxFuture<'static, ()>>>,
     memory: Arc<ConnectionMemory>,
@@ -238,7 +240,7 @@ impl ConnectionMemory {
         self.credential.get().is_some()
     }
 
-    /// Ends the charge for the connection, and protects it from eviction.
+    /// Stops charging the connection, and protects it from eviction.
     pub(super) fn authenticate(&self, credential: Option<&Arc<str>>) {
         self.credential.get_or_init(|| credential.cloned());
     }
@@ -246,11 +248,11 @@ impl ConnectionMemory {
     /// Reserves memory for a waiting request. Returns `None` if the client is at its limit.
     pub(super) fn reserve(&self, bytes: usize) -> Option<ResourcePermit> {
         let credential = self.credential.get().and_then(Option::as_ref);
-        let mut permit = self.pool().share_at(Some(self.client), credential);
+        let mut permit = self.pool().permit_for(Some(self.client), credential);
         permit.grow(bytes).then_some(permit)
     }
 
-    fn record(&self, update: impl FnOnce(&mut Usage)) {
+    fn update_usage(&self, update: impl FnOnce(&mut Usage)) {
         if !self.is_authenticated() {
             update(&mut lock(&self.usage));
         }
@@ -258,30 +260,30 @@ impl ConnectionMemory {
 
     /// Records a read from the socket.
     pub(super) fn record_input(&self, bytes: usize) {
-        self.record(|usage| {
+        self.update_usage(|usage| {
             usage.input_bytes_since_request = usage.input_bytes_since_request.saturating_add(bytes);
             usage.input_bytes_peak = usage.input_bytes_peak.max(usage.input_bytes_since_request);
         });
     }
 
-    /// Records that a request begins, and that no earlier one holds any input.
+    /// Records that a new request has begun and that earlier requests hold no buffered input.
     pub(super) fn record_input_consumed(&self) {
-        self.record(|usage| usage.input_bytes_since_request = 0);
+        self.update_usage(|usage| usage.input_bytes_since_request = 0);
     }
 
     /// Records the decoded size of an HTTP/2 request's headers.
-    pub(super) fn record_head(&self, bytes: usize) {
-        self.record(|usage| usage.head_bytes_peak = usage.head_bytes_peak.max(bytes));
+    pub(super) fn record_header_bytes(&self, bytes: usize) {
+        self.update_usage(|usage| usage.head_bytes_peak = usage.head_bytes_peak.max(bytes));
     }
 
     /// Records the number of waiting HTTP/2 streams.
     pub(super) fn record_streams(&self, count: usize) {
-        self.record(|usage| usage.streams_peak = usage.streams_peak.max(count));
+        self.update_usage(|usage| usage.streams_peak = usage.streams_peak.max(count));
     }
 
     /// Records HTTP/2 header blocks whose decoded size is unknown.
     pub(super) fn record_hidden_header_blocks(&self, count: usize) {
-        self.record(|usage| usage.hidden_header_blocks += count);
+        self.update_usage(|usage| usage.hidden_header_blocks += count);
     }
 
     /// Runs the connection until it ends or is evicted.
@@ -333,7 +335,7 @@ mod tests {
 
         let mut connections = Vec::new();
         for _ in 0..20 {
-            let client = ClientAddress::at([10, 0, 0, 1].into());
+            let client = ClientAddress::new([10, 0, 0, 1].into());
             let memory = ConnectionMemory::new(&listener, client);
             memory.record_input(60_000);
             let mut connection = Box::pin(memory.run(std::future::pending().boxed()));

@@ -17,9 +17,9 @@ use quorate_access::audit::bounded;
 use quorate_protocol::Rejection;
 use tracing::Instrument as _;
 
-use super::authentication::{is_admin, is_public};
+use super::authentication::{is_admin_path, is_public_path};
 use super::connection_memory::ConnectionMemory;
-use super::gateway::{Gateway, QuotaChargedMarker, discard};
+use super::gateway::{Gateway, QuotaChargedMarker, discard_body};
 use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
 use super::request::request_id::{self, REQUEST_ID};
@@ -36,13 +36,13 @@ use crate::shared::limits::Limits;
 use crate::shared::resource_pool::ClientAddress;
 use crate::shared::run_queue::InFlightGuard;
 
-/// Values are untrusted bytes, but they have the same origin as the console. With this policy, a
-/// browser that opens one runs no script in it, loads nothing for it, and gives it an origin of its
-/// own. It may still have colours and fonts.
+/// The content security policy for stored values, which are untrusted but share the console's
+/// origin. A browser that opens one runs no scripts, loads no external resources, and assigns it a
+/// unique origin. Inline styles and fonts are allowed.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "sandbox; default-src 'none'; style-src 'unsafe-inline'; img-src data:; font-src data:",
 );
-/// Stops the pages of other sites from embedding a response.
+/// Prevents other sites from embedding a response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// State shared by all requests.
@@ -54,12 +54,12 @@ struct Shared {
 
 /// Creates a node's routes, served by `backend`, for the clients that `access` allows.
 ///
-/// All routes are in the router's fallback, because only the fallback gets a path exactly as the
-/// client sent it. Routes that are added to the returned router take precedence. The router needs a
-/// tokio runtime with its timer enabled.
+/// All routes are served by the router's fallback handler, because only the fallback receives the
+/// raw path. Routes added to the returned router take precedence. The router needs a tokio runtime
+/// with its timer enabled.
 pub fn router(backend: Arc<dyn Backend>, limits: Limits, access: AccessRules) -> Router {
     let gateway = Gateway::new(Arc::clone(&backend), limits);
-    let cors = (!access.origins.is_empty()).then(|| access.cors());
+    let cors = (!access.origins.is_empty()).then(|| access.cors_layer());
     let shared = Shared {
         backend,
         gateway,
@@ -78,14 +78,14 @@ async fn dispatch(
     State(shared): State<Arc<Shared>>,
     request: axum::extract::Request,
 ) -> HttpResponse {
-    let began = Instant::now();
+    let started = Instant::now();
     let Shared {
         backend,
         gateway,
         access,
     } = &*shared;
     let (mut parts, body) = request.into_parts();
-    let (id, trace) = request_id::of(&parts.headers);
+    let (id, trace) = request_id::id_and_trace(&parts.headers);
     parts.extensions.insert(trace);
     let span = tracing::debug_span!(
         "http",
@@ -93,50 +93,55 @@ async fn dispatch(
         trace_id = format_args!("{:032x}", trace.trace_id),
     );
     let sender = access.check(&**backend, &parts).await;
-    let credential = sender.as_ref().ok().and_then(Option::as_ref);
-    let credential = credential.map(|sender| Arc::clone(&sender.name));
+    let credential = sender
+        .as_ref()
+        .ok()
+        .and_then(Option::as_ref)
+        .map(|sender| Arc::clone(&sender.name));
     if let Some(memory) = parts.extensions.get::<Arc<ConnectionMemory>>()
         && !memory.is_authenticated()
         && sender.is_ok()
-        && !is_public(parts.uri.path())
+        && !is_public_path(parts.uri.path())
     {
         memory.authenticate(credential.as_ref());
     }
     let connection = parts.extensions.get::<Arc<OpenConnection>>();
-    let without_slot = connection.filter(|connection| !connection.claim(credential.as_ref()));
-    let sender = match (sender, without_slot) {
-        (Ok(sender), Some(connection)) => check_exempt(connection, &parts).map(|()| sender),
+    let over_limit = connection.filter(|connection| !connection.claim(credential.as_ref()));
+    let sender = match (sender, over_limit) {
+        (Ok(sender), Some(connection)) => {
+            check_connection_limit_exemption(connection, &parts).map(|()| sender)
+        }
         (sender, _) => sender,
     };
     let handled = match sender {
         Ok(sender) => {
-            serve(gateway, &parts, body, sender)
+            handle_with_quota(gateway, &parts, body, sender)
                 .instrument(span.clone())
                 .await
         }
         Err(problem) => {
-            discard(&parts.headers, body);
+            discard_body(&parts.headers, body);
             Err(problem)
         }
     };
-    let memory = gateway.response_memory_of(credential.clone(), &parts);
-    let held = handled.and_then(|response| memory.hold(&parts.method, response));
+    let memory = gateway.response_memory_for(credential.clone(), &parts);
+    let held = handled.and_then(|response| memory.reserve_for_response(&parts.method, response));
     let mut response = match held {
         Ok(response) => compression::compress(&parts.headers, response, &memory),
         Err(problem) => problem.into_response(),
     };
 
-    let out = response.headers_mut();
-    if without_slot.is_some() && parts.version < Version::HTTP_2 {
-        out.insert(CONNECTION, HeaderValue::from_static("close"));
+    let headers = response.headers_mut();
+    if over_limit.is_some() && parts.version < Version::HTTP_2 {
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    out.insert(REQUEST_ID, id.clone());
-    // Caches may keep a response, but have to revalidate it before they use it.
-    out.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    // The console has a policy of its own.
-    out.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
-    out.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    out.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    headers.insert(REQUEST_ID, id.clone());
+    // Caches may store a response, but must revalidate it before each use.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    // The console sets its own policy.
+    headers.entry(CONTENT_SECURITY_POLICY).or_insert(POLICY);
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
     backend.responded(response.status().as_u16());
     tracing::debug!(
         target: "quorate_http",
@@ -145,7 +150,7 @@ async fn dispatch(
         method = %bounded(&parts.method),
         path = bounded(parts.uri.path()),
         status = response.status().as_u16(),
-        elapsed_us = began.elapsed().as_micros() as u64,
+        elapsed_us = started.elapsed().as_micros() as u64,
         client = parts.extensions.get::<ClientAddress>().map(tracing::field::display),
         credential = credential.as_deref(),
         "responded"
@@ -153,10 +158,13 @@ async fn dispatch(
     response
 }
 
-/// Only probes and administrative requests are served beyond the connection limit.
-fn check_exempt(connection: &OpenConnection, parts: &Parts) -> Result<(), Problem> {
+/// Exempts probes and administrative requests from the connection limit, and rejects all others.
+fn check_connection_limit_exemption(
+    connection: &OpenConnection,
+    parts: &Parts,
+) -> Result<(), Problem> {
     let path = parts.uri.path();
-    if matches!(path, "/healthz" | "/readyz") || is_admin(path) {
+    if matches!(path, "/healthz" | "/readyz") || is_admin_path(path) {
         connection.exempt();
         return Ok(());
     }
@@ -166,8 +174,8 @@ fn check_exempt(connection: &OpenConnection, parts: &Parts) -> Result<(), Proble
     ))
 }
 
-/// Handles a request within the rights and the rate limits of its sender.
-async fn serve(
+/// Handles a request, subject to the permissions and rate limits of its credential.
+async fn handle_with_quota(
     gateway: &Gateway,
     parts: &Parts,
     body: Body,
@@ -178,7 +186,7 @@ async fn serve(
     };
     let body = charge_body(&gateway.quotas, &name, body);
     if let Err(exceeded) = gateway.quotas.admit(&name) {
-        discard(&parts.headers, body);
+        discard_body(&parts.headers, body);
         return Err(Problem::too_many_requests(&name, exceeded));
     }
     let response = handle(&gateway.restrict(sender, parts), parts, body).await?;
@@ -189,25 +197,27 @@ async fn serve(
 }
 
 async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<HttpResponse, Problem> {
-    let (route, begun) = match admit(gateway, parts, &mut body).await {
+    let (route, in_flight) = match admit(gateway, parts, &mut body).await {
         Ok(admitted) => admitted,
         Err(problem) => {
-            discard(&parts.headers, body);
+            discard_body(&parts.headers, body);
             return Err(problem);
         }
     };
     let backend = &gateway.backend;
-    let text = |text| render::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text);
     match route {
-        Route::Key(operation, path) => keys::on_key(gateway, parts, operation, path, body).await,
-        Route::WatchKey(path) => Box::pin(watch::on_key(gateway, parts, path)).await,
-        Route::Lock(operation, path) => {
-            // A waiter must not count as running. Each backend call counts separately.
-            drop(begun);
-            Box::pin(locks::on_lock(gateway, parts, operation, path)).await
+        Route::Key(operation, path) => {
+            keys::handle_key_request(gateway, parts, operation, path, body).await
         }
-        Route::List(bucket) => listing::on_keys(gateway, parts, bucket).await,
-        Route::WatchPrefix(bucket) => Box::pin(watch::on_keys(gateway, parts, bucket)).await,
+        Route::WatchKey(path) => Box::pin(watch::watch_key(gateway, parts, path)).await,
+        Route::Lock(operation, path) => {
+            // A lock waiter must not count as in flight. Its backend calls are counted
+            // individually.
+            drop(in_flight);
+            Box::pin(locks::handle_lock_request(gateway, parts, operation, path)).await
+        }
+        Route::List(bucket) => listing::list_keys(gateway, parts, bucket).await,
+        Route::WatchPrefix(bucket) => Box::pin(watch::watch_prefix(gateway, parts, bucket)).await,
         Route::Batch => batch::respond(gateway, parts, body).await,
         Route::ListBuckets => buckets::list(backend, parts).await,
         Route::GetBucket(name) => buckets::get(backend, parts, name).await,
@@ -215,41 +225,49 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Http
         Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
         Route::Metrics => cluster::metrics(backend, parts),
         Route::Overview => cluster::overview(backend, parts).await,
-        Route::Layout => Ok(render::ok(JSON, cluster::layout(backend, parts).await?)),
+        Route::Layout => Ok(render::ok(
+            JSON,
+            cluster::fetch_layout_json(backend, parts).await?,
+        )),
         Route::Plan => cluster::plan(backend, parts).await,
         Route::Progress => cluster::progress(backend, parts).await,
-        Route::Repair => repair::on_repair(backend, parts).await,
+        Route::Repair => repair::handle_repair(backend, parts).await,
         Route::GetExperiment => Ok(render::ok_json(&backend.experiment(None).await?)),
         Route::PutExperiment => experiment::put(gateway, parts, body).await,
-        Route::Health => Ok(text("alive\n")),
+        Route::Health => Ok(plain_text_response("alive\n")),
         Route::Readiness => match backend.ready() {
-            Ok(()) => Ok(text("ready\n")),
-            Err(why) => Err(Problem::new(ProblemKind::NotReady, why)),
+            Ok(()) => Ok(plain_text_response("ready\n")),
+            Err(reason) => Err(Problem::new(ProblemKind::NotReady, reason)),
         },
         Route::OpenApi => Ok(openapi::respond()),
         Route::Console(file) => Ok(file.respond()),
     }
 }
 
-/// The route of a request, if the request is not shed, and if the route takes all its inputs.
+fn plain_text_response(text: &'static str) -> HttpResponse {
+    render::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text)
+}
+
+/// Resolves a request's route, applies load shedding, and rejects inputs that the route does not
+/// accept.
 async fn admit<'a>(
     gateway: &Gateway,
     parts: &'a Parts,
     body: &mut Body,
 ) -> Result<(Route<'a>, Option<InFlightGuard>), Problem> {
-    let route = Route::of(parts)?;
-    let mut begun = None;
+    let route = Route::resolve(parts)?;
+    let mut in_flight = None;
     if matches!(
         route,
         Route::Key(..) | Route::Lock(..) | Route::List(_) | Route::Batch
     ) {
         let admitted = gateway.backend.begin_or_shed().await;
-        begun = Some(admitted.ok_or(Rejection::Overloaded)?);
+        in_flight = Some(admitted.ok_or(Rejection::Overloaded)?);
     }
     if let Some(inputs) = route.inputs() {
         inputs
             .check(parts, body, gateway.limits.rate_window)
             .await?;
     }
-    Ok((route, begun))
+    Ok((route, in_flight))
 }

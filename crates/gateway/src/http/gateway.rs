@@ -20,22 +20,22 @@ use super::response::{degraded, explain, fencing};
 use crate::shared::access::{RequestCredential, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::notify::{WatchAccount, WatchUsageTracker, cluster_of};
+use crate::shared::notify::{WatchAccount, WatchUsageTracker, cluster_client};
 use crate::shared::quotas::Quotas;
 use crate::shared::resource_pool::{ResourcePermit, ResourcePool};
 
-/// The gateway as one client sees it.
+/// The backend and the resource limits available to one client's requests.
 #[derive(Clone)]
 pub(crate) struct Gateway {
     pub(crate) backend: RestrictedBackend,
     pub(crate) limits: Limits,
-    /// The memory for unfinished bodies, over all connections.
-    in_flight: Arc<ResourcePool>,
+    /// The memory pool for in-flight request bodies, shared by all connections.
+    body_pool: Arc<ResourcePool>,
     pub(crate) quotas: Arc<Quotas>,
     /// The name of the client's credential, if it has one.
     credential: Option<Arc<str>>,
-    /// The memory for responses, over all connections.
-    responses: Arc<ResourcePool>,
+    /// The memory pool for responses, shared by all connections.
+    response_pool: Arc<ResourcePool>,
     watches: Arc<WatchRegistry>,
     accounts: Arc<WatchUsageTracker>,
 }
@@ -45,32 +45,36 @@ pub(crate) struct Gateway {
 pub(crate) struct ShutdownSignal(pub(crate) tokio::sync::watch::Receiver<bool>);
 
 impl ShutdownSignal {
-    /// Waits until the frontend closes. Returns `None` if the request has no frontend.
-    pub(crate) async fn wait(closing: Option<ShutdownSignal>) -> Option<()> {
-        let ShutdownSignal(mut receiver) = closing?;
-        receiver.wait_for(|closes| *closes).await.ok().map(drop)
+    /// Waits until the frontend shuts down. Returns `None` if the request has no shutdown signal.
+    pub(crate) async fn wait(signal: Option<ShutdownSignal>) -> Option<()> {
+        let ShutdownSignal(mut receiver) = signal?;
+        receiver
+            .wait_for(|is_closing| *is_closing)
+            .await
+            .ok()
+            .map(drop)
     }
 }
 
-/// Marks a response with values. The client was charged when they were read, so the response is not
-/// charged again.
+/// Marks a response whose values were charged to the client's quota when they were read, so that
+/// its body is not charged again.
 #[derive(Clone, Copy)]
 pub(crate) struct QuotaChargedMarker;
 
-/// Additional information that came with a response.
+/// Metadata that accompanies a backend response.
 #[derive(Default)]
 pub(crate) struct ResponseMetadata {
     pub(crate) explanation: Option<Explanation>,
-    /// The new session token, which says what the client's session has seen of the key.
-    seen: Option<Bytes>,
-    /// Whether the response is that of a single replica, because the quorum could not be reached.
+    /// The updated session token, which records what the client's session has seen of the key.
+    session_token: Option<Bytes>,
+    /// Whether the response came from a single replica, because the quorum was unavailable.
     pub(crate) is_degraded: bool,
     /// The fencing token of a write to a linearizable bucket.
     pub(crate) token: Option<u64>,
 }
 
 impl ResponseMetadata {
-    /// Adds all of it to the response.
+    /// Adds the metadata to an HTTP response.
     pub(crate) fn attach(
         &self,
         mut response: Result<HttpResponse, Problem>,
@@ -80,9 +84,9 @@ impl ResponseMetadata {
             fencing::attach(response, self.token);
         }
         let response = explain::attach(response, self.explanation.as_ref());
-        let response = session::attach(response, self.seen.as_ref());
+        let response = session::attach(response, self.session_token.as_ref());
         if self.is_degraded {
-            degraded::mark(response)
+            degraded::mark_response(response)
         } else {
             response
         }
@@ -92,99 +96,102 @@ impl ResponseMetadata {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
-            watches: WatchRegistry::new(cluster_of(&backend)),
+            watches: WatchRegistry::new(cluster_client(&backend)),
             accounts: Arc::new(WatchUsageTracker::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.requests()),
-            in_flight: limits.bodies(),
+            body_pool: limits.bodies(),
             quotas: Quotas::new(&limits),
             credential: None,
-            responses: limits.responses(),
+            response_pool: limits.responses(),
             limits,
         }
     }
 
-    /// The same gateway for the client with this credential.
+    /// Returns a copy of the gateway that is restricted to the given credential.
     pub(crate) fn restrict(&self, sender: Option<RequestCredential>, parts: &Parts) -> Gateway {
         // Bodies share the listener's pool with the buffers of its connections.
         let connection = parts.extensions.get::<Arc<ConnectionMemory>>();
         Gateway {
-            in_flight: Arc::clone(connection.map_or(&self.in_flight, |memory| memory.pool())),
+            body_pool: Arc::clone(connection.map_or(&self.body_pool, |memory| memory.pool())),
             credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
-            backend: self.backend.of(sender, parts.extensions.get().copied()),
+            backend: self
+                .backend
+                .for_client(sender, parts.extensions.get().copied()),
             ..self.clone()
         }
     }
 
-    /// Charges the client for more requests than the one that it has sent.
+    /// Charges `count` additional requests to the client's rate limit.
     pub(crate) fn charge_requests(&self, count: usize) -> Result<(), Problem> {
         let Some(credential) = &self.credential else {
             return Ok(());
         };
-        let charged = self.quotas.charge_requests(credential, count);
-        charged.map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
+        self.quotas
+            .charge_requests(credential, count)
+            .map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
     }
 
-    /// Charges one request, once the rate of the client's credential allows it.
+    /// Waits until the client's rate limit allows another request, and charges it.
     pub(crate) async fn wait_for_quota(&self) {
         if let Some(credential) = &self.credential {
             self.quotas.wait(credential).await;
         }
     }
 
-    /// Begins a watch within the budget of the client. Also returns the client's account.
+    /// Starts a watch within the client's budget. Also returns the client's watch account.
     pub(crate) fn watch(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
-        let account = self.accounts.of(&self.backend);
+        let account = self.accounts.account_for(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
         (self.watches.watch(bucket, target, budget), account)
     }
 
-    /// The same for a lock waiter, which has just read the lock.
+    /// Like [`Gateway::watch`], for a lock waiter that has just read the lock.
     pub(crate) fn watch_lock(&self, bucket: &str, target: Target) -> (Watch, WatchAccount) {
-        let account = self.accounts.of(&self.backend);
+        let account = self.accounts.account_for(&self.backend);
         let budget = || account.budget(&self.backend, &self.quotas);
         (self.watches.watch_cached(bucket, target, budget), account)
     }
 
-    /// A share of the memory for bodies, for the client of this request.
-    pub(crate) fn share(&self) -> ResourcePermit {
-        self.backend.share_of(&self.in_flight)
+    /// Returns an empty permit on the client's share of the request body pool.
+    pub(crate) fn body_permit(&self) -> ResourcePermit {
+        self.backend.share_of(&self.body_pool)
     }
 
-    /// The memory for the response to this request.
+    /// Returns the response memory account for this request.
     pub(crate) fn response_memory(&self, parts: &Parts) -> ResponseMemory {
-        self.response_memory_of(self.credential.clone(), parts)
+        self.response_memory_for(self.credential.clone(), parts)
     }
 
-    /// The same for the client with this credential.
-    pub(crate) fn response_memory_of(
+    /// Like [`Gateway::response_memory`], for the given credential.
+    pub(crate) fn response_memory_for(
         &self,
         credential: Option<Arc<str>>,
         parts: &Parts,
     ) -> ResponseMemory {
-        ResponseMemory::new(&self.responses, credential, parts)
+        ResponseMemory::new(&self.response_pool, credential, parts)
     }
 
-    /// Reads a body of up to the maximum size of a value. Discards the rest if that fails.
-    pub(crate) async fn read(
+    /// Reads a request body of at most the maximum value size. On failure, discards the remainder.
+    pub(crate) async fn read_body(
         &self,
         parts: &Parts,
         mut body: Body,
     ) -> Result<(Bytes, ResourcePermit), Problem> {
-        let read = body::read(&parts.headers, &mut body, &self.limits, self.share()).await;
-        match (&read, &self.credential) {
-            (Err(_), _) => discard(&parts.headers, body),
+        let result = body::read(&parts.headers, &mut body, &self.limits, self.body_permit()).await;
+        match (&result, &self.credential) {
+            (Err(_), _) => discard_body(&parts.headers, body),
             // Until now, only the compressed bytes were charged.
             (Ok((data, _)), Some(credential)) if parts.headers.contains_key(CONTENT_ENCODING) => {
                 self.quotas.charge_bytes(credential, data.len());
             }
             _ => {}
         }
-        read
+        result
     }
 
-    /// Sends the request to the backend. Returns its response and the additional information. With
-    /// `degraded=one`, it sends the request again for one replica, if the first attempt missed its
-    /// quorum and changed nothing.
+    /// Sends a request to the backend, and returns the response with its metadata. With
+    /// `degraded=one`, a request that missed its quorum without taking effect is retried with a
+    /// quorum of one.
     pub(crate) async fn send_request(
         &self,
         parts: &Parts,
@@ -193,26 +200,28 @@ impl Gateway {
     ) -> Result<(Response, ResponseMetadata), Problem> {
         let header = Header {
             timeout_ms: params.timeout_ms,
-            trace: trace::of(parts),
-            session: session::of(&parts.headers)?,
+            trace: trace::current(parts),
+            session: session::parse_tokens(&parts.headers)?,
             ..Header::default()
         };
-        if let Some(options) = request.options_mut().filter(|_| header.session.is_some()) {
+        if header.session.is_some()
+            && let Some(options) = request.options_mut()
+        {
             options.session_bytes_max = Some(session::TOKEN_BYTES_MAX);
         }
-        let for_one = if params.degraded {
-            degraded::for_one_replica(&request)
+        let degraded_request = if params.degraded {
+            degraded::with_quorum_of_one(&request)
         } else {
             None
         };
-        let (response, extras) = self.send_once(header.clone(), request).await?;
-        match for_one {
+        let (response, metadata) = self.send_once(header.clone(), request).await?;
+        match degraded_request {
             Some(request) if degraded::is_quorum_failure(&response) => {
-                let (response, mut extras) = self.send_once(header, request).await?;
-                extras.is_degraded = true;
-                Ok((response, extras))
+                let (response, mut metadata) = self.send_once(header, request).await?;
+                metadata.is_degraded = true;
+                Ok((response, metadata))
             }
-            _ => Ok((response, extras)),
+            _ => Ok((response, metadata)),
         }
     }
 
@@ -221,19 +230,20 @@ impl Gateway {
         header: Header,
         request: Request,
     ) -> Result<(Response, ResponseMetadata), Problem> {
-        let opened = open(self.backend.call(header, request).await).map_err(|why| {
-            tracing::error!(why, "failed to decode backend response");
+        let response = self.backend.call(header, request).await;
+        let (response, metadata) = split_metadata(response).map_err(|reason| {
+            tracing::error!(why = reason, "failed to decode backend response");
             Problem::new(
                 ProblemKind::Internal,
                 "internal error: failed to decode backend response; outcome unknown.",
             )
         })?;
-        // The client pays for all values that were read, even if its response has none of them, as
-        // for HEAD.
+        // The client is charged for all values that were read, even if the HTTP response omits
+        // them, as for HEAD.
         if let Some(credential) = &self.credential {
-            self.quotas.charge_bytes(credential, value_bytes(&opened.0));
+            self.quotas.charge_bytes(credential, value_bytes(&response));
         }
-        Ok(opened)
+        Ok((response, metadata))
     }
 }
 
@@ -253,34 +263,34 @@ fn value_bytes(response: &Response) -> usize {
     sizes.sum()
 }
 
-/// Separates a response from the additional information.
-fn open(response: Response) -> Result<(Response, ResponseMetadata), String> {
-    let mut extras = ResponseMetadata::default();
+/// Separates a backend response from its explanation, session token and fencing token.
+fn split_metadata(response: Response) -> Result<(Response, ResponseMetadata), String> {
+    let mut metadata = ResponseMetadata::default();
     let response = match response {
         Response::Explained(explained) => {
             let (response, explanation) = explained.open()?;
-            extras.explanation = Some(explanation);
+            metadata.explanation = Some(explanation);
             response
         }
         response => response,
     };
     let response = match response {
         Response::InSession(response) => {
-            let (response, seen) = response.open()?;
-            extras.seen = Some(seen);
+            let (response, session_token) = response.open()?;
+            metadata.session_token = Some(session_token);
             response
         }
         response => response,
     };
     let (response, token) = response.split_token();
-    extras.token = token;
-    Ok((response, extras))
+    metadata.token = token;
+    Ok((response, metadata))
 }
 
 /// Discards the body of a rejected request. With `Expect: 100-continue`, reading would prompt the
 /// client to send the body, so nothing is read.
-pub(crate) fn discard(headers: &HeaderMap, body: Body) {
+pub(crate) fn discard_body(headers: &HeaderMap, body: Body) {
     if !headers.contains_key(EXPECT) {
-        body::linger(body);
+        body::drain_in_background(body);
     }
 }

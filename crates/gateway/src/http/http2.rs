@@ -1,8 +1,8 @@
 //! Serves HTTP/2 connections, with an idle timeout and detection of stalled streams.
 //!
-//! HTTP/2 has flow control for each stream, so a client can stop reading a single response. The
-//! socket then has nothing to write, and `MinRateStream` does not notice the slow client. So this
-//! module checks whether each response makes progress.
+//! HTTP/2 has per-stream flow control, so a client can stop reading a single response. The socket
+//! then has nothing to write, and `MinRateStream` does not notice the slow client. This module
+//! therefore tracks the progress of each response.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -26,37 +26,37 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
 use super::connection_memory::ConnectionMemory;
-use super::gateway::discard;
+use super::gateway::discard_body;
 use super::http2_input::PacedInput;
 use super::problem::{Problem, ProblemKind};
 use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
 
-/// The maximum size of the headers of one request.
+/// The maximum total size of a request's headers.
 pub(super) const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// The maximum number of headers of one request, as for HTTP/1.1.
+/// The maximum number of headers per request, as for HTTP/1.1.
 const HEADERS_MAX: usize = 100;
 
-/// The memory of a decoded header, without its name and value.
+/// The memory overhead of a decoded header, excluding its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// Waiting requests with headers up to this size are not charged, so that a full pool does not
 /// reject probes and ordinary reads.
 const FREE_HEAD_BYTES: usize = 4 << 10;
 
-/// The maximum number of requests at a time on one connection. Each may hold a response in memory.
+/// The maximum number of concurrent requests per connection. Each may hold a response in memory.
 const STREAMS_MAX: u32 = 32;
 
-/// The size of the pieces in which responses are sent. A client that takes a piece in each
-/// `idle_max` makes progress.
+/// The chunk size for sending responses. A client must read one chunk per `idle_max` to count as
+/// making progress.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Runs the task of each request under the run queue of its connection.
+/// Spawns each request's task on its connection's run queue.
 #[derive(Clone)]
 struct StreamExecutor {
     memory: Arc<ConnectionMemory>,
-    /// The streams that wait without authentication. They are aborted with the connection.
+    /// The tasks of pending unauthenticated streams, which are aborted with the connection.
     unauthenticated: Weak<Mutex<JoinSet<()>>>,
 }
 
@@ -88,7 +88,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
     }
 }
 
-/// Why a request is not queued.
+/// The reason for rejecting a request before it is queued.
 enum HeadRejection {
     TooManyHeaders,
     OutOfMemory,
@@ -108,7 +108,7 @@ impl HeadRejection {
 }
 
 /// Checks and charges a request's headers. Hold the permit while the request is in the run queue.
-fn admit_head(
+fn admit_headers(
     request: &hyper::Request<Incoming>,
     memory: &ConnectionMemory,
 ) -> Result<Option<ResourcePermit>, HeadRejection> {
@@ -122,7 +122,7 @@ fn admit_head(
     for (name, value) in request.headers() {
         bytes += HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len();
     }
-    memory.record_head(bytes);
+    memory.record_header_bytes(bytes);
     if bytes <= FREE_HEAD_BYTES || !memory.is_authenticated() {
         return Ok(None);
     }
@@ -130,19 +130,19 @@ fn admit_head(
     Ok(Some(permit))
 }
 
-/// The requests on a connection.
+/// Tracks the requests on a connection, for stall detection.
 #[derive(Default)]
 struct ConnectionActivity {
-    /// The requests that have begun since the last check, or were open then.
+    /// The requests that were in flight at the last stall check, or have started since.
     requests: Mutex<Vec<Weak<RequestState>>>,
 }
 
 /// The state of one request.
 #[derive(Default)]
 struct RequestState {
-    /// Whether it waits for the node, and not for the client.
+    /// Whether the request is waiting for the node rather than for the client.
     is_waiting: AtomicBool,
-    /// Whether it has made progress since the last check.
+    /// Whether the request has made progress since the last stall check.
     has_progress: AtomicBool,
 }
 
@@ -154,7 +154,7 @@ impl RequestState {
 }
 
 impl ConnectionActivity {
-    fn begin(&self) -> Arc<RequestState> {
+    fn register_request(&self) -> Arc<RequestState> {
         let request = Arc::new(RequestState::default());
         request.set_waiting(true);
         let mut requests = self.lock();
@@ -165,7 +165,8 @@ impl ConnectionActivity {
         request
     }
 
-    /// Whether there was no request since the last check, or the client does not read a response.
+    /// Whether the connection has been idle since the last check, or the client has stopped reading
+    /// a response.
     fn is_stalled(&self) -> bool {
         let mut requests = self.lock();
         let is_idle = requests.is_empty();
@@ -183,7 +184,7 @@ impl ConnectionActivity {
     }
 }
 
-/// The body of a response, in small pieces. It records when the client takes a piece.
+/// A response body that is sent in small chunks, and records when the client consumes each one.
 struct TrackedBody {
     body: Body,
     /// The remainder of the current frame.
@@ -220,7 +221,8 @@ impl HttpBody for TrackedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (hint, rest) = (self.body.size_hint(), self.rest.len() as u64);
+        let hint = self.body.size_hint();
+        let rest = self.rest.len() as u64;
         let mut with_rest = SizeHint::new();
         with_rest.set_lower(hint.lower() + rest);
         if let Some(upper) = hint.upper() {
@@ -230,8 +232,8 @@ impl HttpBody for TrackedBody {
     }
 }
 
-/// Serves a connection. Closes it if it has no request, or if the client takes nothing of a
-/// response, for `idle_max` to twice that time. Then it returns `false`.
+/// Serves a connection. If it is idle, or the client stops reading a response, for between
+/// `idle_max` and twice that time, closes it and returns `false`.
 pub(super) async fn serve<I, R, F>(
     stream: I,
     respond: R,
@@ -251,15 +253,15 @@ where
         let activity = Arc::clone(&activity);
         let memory = Arc::clone(&memory);
         service_fn(move |request: hyper::Request<Incoming>| {
-            let open = activity.begin();
-            let admitted = match admit_head(&request, &memory) {
+            let state = activity.register_request();
+            let admitted = match admit_headers(&request, &memory) {
                 Ok(permit) => {
                     is_admitted.store(true, Ordering::Relaxed);
                     Ok((permit, respond(request)))
                 }
                 Err(rejection) => {
                     let (parts, body) = request.into_parts();
-                    discard(&parts.headers, Body::new(body));
+                    discard_body(&parts.headers, Body::new(body));
                     Err(rejection)
                 }
             };
@@ -271,11 +273,11 @@ where
                     }
                     Err(rejection) => rejection.into_response(),
                 };
-                open.set_waiting(false);
+                state.set_waiting(false);
                 Ok::<_, Infallible>(response.map(|body| TrackedBody {
                     body,
                     rest: Bytes::new(),
-                    request: open,
+                    request: state,
                 }))
             }
         })

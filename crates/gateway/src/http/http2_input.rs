@@ -17,7 +17,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::connection_memory::ConnectionMemory;
 
-/// How long a connection is not read after a header block that was not admitted.
+/// How long reading pauses after a header block that was not admitted.
 const REJECTION_PAUSE: Duration = Duration::from_secs(1);
 
 /// A connection's decrypted stream. Writes pass through.
@@ -34,7 +34,7 @@ enum State {
     Reading,
     /// The last read completed a header block.
     BlockComplete,
-    /// hyper had its turn to pass on the block.
+    /// hyper has had an opportunity to dispatch the header block.
     BlockDelivered,
     Paused(Pin<Box<Sleep>>),
 }

@@ -1,12 +1,12 @@
 //! The HTTP API. Its modules, from the connection inwards:
 //!
 //! - `serve` and `http2` serve connections, and `connection_memory` limits their buffers.
-//! - `dispatch` calls the handler, after `authentication` has found the sender.
-//! - `routes` has the routing table, which declares the inputs of each route, and a module for each
-//!   group of paths. They reach the store through `gateway`.
-//! - `request` reads the parts of a request, and `response` builds the response.
-//! - `problem` has the errors.
-//! - `tags` has contexts and entity tags. `slices` processes large bodies in steps.
+//! - `dispatch` calls the route handler, after `authentication` has identified the client.
+//! - `routes` contains the routing table, which declares each route's inputs, and one module per
+//!   group of paths. Handlers access the store through `gateway`.
+//! - `request` parses requests, and `response` builds responses.
+//! - `problem` defines the error responses.
+//! - `tags` defines contexts and entity tags. `slices` processes large bodies incrementally.
 
 mod authentication;
 mod connection_memory;

@@ -12,8 +12,8 @@ use super::hints;
 use super::tags::{CONTEXT, NO_VALUE};
 use crate::shared::quotas::QuotaExceeded;
 
-/// Defines [`ProblemKind`] from one row for each kind: its status, slug and title, and the seconds
-/// after which another attempt makes sense, if it does.
+/// Defines [`ProblemKind`] from one row per kind: status, slug, title and, for transient problems,
+/// the `Retry-After` delay in seconds.
 macro_rules! kinds {
     ($($kind:ident: $status:ident, $slug:literal, $title:literal $(, retry $after:literal)?;)*) => {
         /// The kinds of problems. Slug and status are a public contract, because other programs
@@ -28,7 +28,7 @@ macro_rules! kinds {
             #[cfg(test)]
             pub(crate) const ALL: &[ProblemKind] = &[$(ProblemKind::$kind),*];
 
-            /// The status, the last part of the type's URN, and the title.
+            /// Returns the status, the slug (the last segment of the type URN) and the title.
             pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
                 match self {
                     $(ProblemKind::$kind => (StatusCode::$status, $slug, $title)),*
@@ -97,7 +97,7 @@ kinds! {
     QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Quorum timeout", retry 1;
 }
 
-/// One problem: its kind, a text that says what happened and what to do, and further members.
+/// An error response: its kind, a human-readable message, and RFC 9457 extension members.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Problem {
     kind: ProblemKind,
@@ -119,20 +119,20 @@ impl Problem {
         }
     }
 
-    /// The problem for a request that has the wrong form.
+    /// Creates the problem for a malformed request.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Problem::new(ProblemKind::Malformed, detail)
     }
 
-    /// Adds a member.
+    /// Adds an extension member to the JSON document.
     pub(crate) fn with(mut self, name: &'static str, value: impl Into<Json>) -> Self {
         self.members.push((name, value.into()));
         self
     }
 
-    /// Names the part of the request that the problem is in.
-    pub(crate) fn within(mut self, place: &str) -> Self {
-        self.detail = format!("{place}: {}", self.detail);
+    /// Prefixes the message, for example with the location of the error in the request.
+    pub(crate) fn prefix_detail(mut self, prefix: &str) -> Self {
+        self.detail = format!("{prefix}: {}", self.detail);
         self
     }
 
@@ -165,13 +165,13 @@ impl Problem {
         problem
     }
 
-    /// Whether the same request may succeed a little later.
+    /// Whether a later retry of the same request may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         self.retry_after_s.is_some()
     }
 
-    /// Whether the key that was read has no value.
-    pub(crate) fn is_absent(&self) -> bool {
+    /// Whether the requested key was not found.
+    pub(crate) fn is_key_not_found(&self) -> bool {
         self.kind == ProblemKind::KeyNotFound
     }
 
@@ -220,7 +220,7 @@ impl IntoResponse for Problem {
         if let Some(seconds) = self.retry_after_s {
             headers.insert(RETRY_AFTER, seconds.into());
         }
-        if self.is_absent() {
+        if self.is_key_not_found() {
             headers.insert(CONTEXT, HeaderValue::from_static(NO_VALUE));
         }
         if self.kind == ProblemKind::Unauthenticated {
@@ -235,7 +235,7 @@ impl IntoResponse for Problem {
 
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {
-        let detail = sentence(&with_hint(&rejection, hints::for_rejection(&rejection)));
+        let detail = with_full_stop(&with_hint(&rejection, hints::for_rejection(&rejection)));
         let problem = |kind| Problem::new(kind, detail.clone());
         match rejection {
             Rejection::Malformed(_) => problem(ProblemKind::Malformed),
@@ -298,9 +298,8 @@ impl From<QuorumTimeout> for Problem {
 }
 
 impl Problem {
-    /// The problem for an operation on a CRDT that missed its quorum. The outcome may be
-    /// unknown.
-    pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
+    /// Creates the problem for a CRDT update that missed its quorum. The outcome may be unknown.
+    pub(crate) fn crdt_quorum_timeout(timeout: QuorumTimeout) -> Self {
         let hint = "retry increments with the same op_id and \"retry\": true to avoid double \
             counting (not supported with ttl)";
         Problem::quorum_timeout(timeout, hint)
@@ -315,7 +314,7 @@ impl Problem {
         };
         Problem::new(
             ProblemKind::QuorumTimeout,
-            sentence(&with_hint(&timeout, hint)),
+            with_full_stop(&with_hint(&timeout, hint)),
         )
         .with("needed", timeout.needed)
         .with("responded", timeout.responded)
@@ -326,9 +325,9 @@ impl Problem {
     }
 }
 
-/// Ends the text with a full stop. It is not capitalised, because it may begin with the name of a
-/// parameter.
-fn sentence(text: &str) -> String {
+/// Terminates a message with a full stop. The message is not capitalised, because it may begin with
+/// a parameter name.
+fn with_full_stop(text: &str) -> String {
     match text.trim_end() {
         "" => "unknown error.".to_owned(),
         text if text.ends_with(['.', '!', '?']) => text.to_owned(),
@@ -351,9 +350,9 @@ mod tests {
     }
 
     #[test]
-    fn sentences() {
-        assert_eq!(sentence("w is more than n"), "w is more than n.");
-        assert_eq!(sentence("Done."), "Done.");
-        assert_eq!(sentence(""), "unknown error.");
+    fn messages_end_with_a_full_stop() {
+        assert_eq!(with_full_stop("w is more than n"), "w is more than n.");
+        assert_eq!(with_full_stop("Done."), "Done.");
+        assert_eq!(with_full_stop(""), "unknown error.");
     }
 }

@@ -34,9 +34,9 @@ use crate::shared::min_rate::MinRateStream;
 use crate::shared::resource_pool::ClientAddress;
 use crate::shared::tls::{self, ServerTls};
 
-/// How long idle connections stay open after a shutdown begins. A client may be sending its next
-/// request just then. If the connection were closed at once, the client could not know whether the
-/// request was carried out. Instead, the response to that request says `Connection: close`.
+/// How long idle connections stay open after shutdown begins. If a connection were closed
+/// immediately, a client that is just sending a request could not tell whether it was executed.
+/// Instead, that request gets a response with `Connection: close`.
 const IDLE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The response to a connection beyond the limit.
@@ -48,14 +48,14 @@ const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     \r\n\
     too many connections to this node or from this address; reuse existing connections.\n";
 
-/// Accepts connections and serves them until `shutdown` completes. Then it accepts no more, and
-/// announces in each response that the connection ends. It closes idle connections half a second
-/// later, and waits up to [`DRAIN_TIME_MAX`] for current requests. Connections that are still open
-/// after that end with the runtime.
+/// Accepts and serves connections until `shutdown` completes, then drains them: every further
+/// response announces that its connection will close, idle connections are closed after half a
+/// second, and in-flight requests get up to [`DRAIN_TIME_MAX`] to finish. Any remaining connections
+/// end with the runtime.
 ///
-/// With `tls` it serves HTTPS, as HTTP/1.1 or HTTP/2, and otherwise HTTP/1.1.
+/// With `tls`, serves HTTP/1.1 and HTTP/2 over TLS; otherwise, plain HTTP/1.1.
 ///
-/// Pass the same `limits` as to the router. It needs a tokio runtime with I/O and timer enabled.
+/// Pass the same `limits` as to the router. Requires a tokio runtime with I/O and timer enabled.
 pub async fn serve<F>(
     listener: impl Into<Listener>,
     tls: Option<Arc<ServerTls>>,
@@ -66,11 +66,11 @@ pub async fn serve<F>(
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
-    let open = GracefulShutdown::new();
+    let graceful = GracefulShutdown::new();
     // Each connection has a receiver.
-    let (closes, closing) = watch::channel(false);
+    let (shutdown_sender, closing) = watch::channel(false);
     let memory = RequestMemory::new(&limits);
-    let connect = |stream, client, place| {
+    let on_accept = |stream, client, slot| {
         let server = Server {
             router: &router,
             limits: &limits,
@@ -78,14 +78,14 @@ pub async fn serve<F>(
             closing: &closing,
             memory: &memory,
         };
-        connect(stream, client, place, server, open.watcher())
+        serve_connection(stream, client, slot, server, graceful.watcher())
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
-    accept(listener, &limits, &stats, too_many, shutdown, connect).await;
+    accept(listener, &limits, &stats, too_many, shutdown, on_accept).await;
     drop(closing);
-    closes.send_replace(true);
-    let _ = tokio::time::timeout(IDLE_TIME_MAX, closes.closed()).await;
-    if tokio::time::timeout(DRAIN_TIME_MAX, open.shutdown())
+    shutdown_sender.send_replace(true);
+    let _ = tokio::time::timeout(IDLE_TIME_MAX, shutdown_sender.closed()).await;
+    if tokio::time::timeout(DRAIN_TIME_MAX, graceful.shutdown())
         .await
         .is_err()
     {
@@ -102,11 +102,10 @@ struct Server<'a> {
     memory: &'a Arc<RequestMemory>,
 }
 
-/// Serves a connection.
-fn connect(
+fn serve_connection(
     stream: TcpStream,
     client: ClientAddress,
-    place: Arc<OpenConnection>,
+    slot: Arc<OpenConnection>,
     server: Server<'_>,
     watcher: Watcher,
 ) -> impl Future<Output = ()> + use<> {
@@ -117,11 +116,15 @@ fn connect(
         closing,
         memory,
     } = server;
-    let (rate_window, rate_min) = (limits.rate_window, limits.bytes_per_second_min);
-    let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
-    let (stats, closing) = (Arc::clone(&place.stats), closing.clone());
+    let rate_window = limits.rate_window;
+    let rate_min = limits.bytes_per_second_min;
+    let router = router.clone();
+    let idle_max = limits.idle_max;
+    let tls = tls.clone();
+    let stats = Arc::clone(&slot.stats);
+    let closing = closing.clone();
     let memory = ConnectionMemory::new(memory, client);
-    let connection = Arc::clone(&place);
+    let connection = Arc::clone(&slot);
     let account = Arc::clone(&memory);
     let serve = move |stream| async move {
         let stream = MinRateStream::new(stream, rate_window, rate_min);
@@ -140,18 +143,19 @@ fn connect(
             request
                 .extensions_mut()
                 .insert(ShutdownSignal(closing.clone()));
-            request.extensions_mut().insert(Arc::clone(&place));
-            let (router, closing) = (router.clone(), closing.clone());
+            request.extensions_mut().insert(Arc::clone(&slot));
+            let router = router.clone();
+            let closing = closing.clone();
             let version = request.version();
             async move {
                 let mut response = router.oneshot(request).await?;
-                // HTTP/2 has another way to say this.
+                // HTTP/2 has its own mechanism for announcing a shutdown.
                 if *closing.borrow() && version < Version::HTTP_2 {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(CONNECTION, close);
                 }
-                // For an empty body, the router announces a length of 0, which is wrong here (RFC
-                // 9110, section 8.6).
+                // The router sets `Content-Length: 0` for an empty body, which is wrong for these
+                // statuses (RFC 9110, section 8.6).
                 if matches!(
                     response.status(),
                     StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
@@ -210,8 +214,8 @@ where
 }
 
 fn is_timeout(error: &hyper::Error) -> bool {
-    let cause = std::error::Error::source(error);
-    let cause = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
+    let cause =
+        std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
     error.is_timeout() || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::TimedOut)
 }
 
@@ -220,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rejection_of_a_connection_has_the_right_length() {
+    fn connection_limit_response_has_the_correct_content_length() {
         let (head, body) = TOO_MANY.split_once("\r\n\r\n").unwrap();
         assert!(
             head.contains(&format!("content-length: {}\r\n", body.len())),

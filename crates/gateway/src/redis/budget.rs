@@ -8,14 +8,15 @@ use quorate_redis::{ARGUMENT_BYTES, Error, KeyCommand};
 
 use crate::shared::resource_pool::ResourcePermit;
 
-/// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
+/// A connection yields to other tasks after processing this many bytes, about a millisecond of
+/// work.
 const SLICE_BYTES: usize = 256 << 10;
 
-/// Errors and replies up to this size need no memory of their own, in bytes.
+/// Errors and replies up to this many bytes need no separate memory reservation.
 pub(crate) const SMALL_REPLY_BYTES: usize = 256;
 
-/// The memory of the arguments of a command and of a small reply, in bytes.
-pub(crate) fn size_of(argv: &[Bytes]) -> usize {
+/// Returns the bytes to reserve for a command's arguments and a small reply.
+pub(crate) fn command_bytes(argv: &[Bytes]) -> usize {
     SMALL_REPLY_BYTES
         + argv
             .iter()
@@ -23,15 +24,16 @@ pub(crate) fn size_of(argv: &[Bytes]) -> usize {
             .sum::<usize>()
 }
 
-/// The error for a command that was not run, because its reply has no room.
+/// Returns the error for a command that was not run because there is no memory for its reply.
 pub(crate) fn out_of_memory() -> Error {
-    let why = "reply memory limit reached: the command was not applied; reduce the pipeline depth";
-    Error::OutOfMemory(why.into())
+    let message =
+        "reply memory limit reached: the command was not applied; reduce the pipeline depth";
+    Error::OutOfMemory(message.into())
 }
 
-/// The memory of a connection, or of a pipeline. A little is its own, so that small commands work
-/// while other clients use all they can. The rest is a share of the frontend's memory. Clones count
-/// together, and the last one releases the share.
+/// The memory budget of a connection or a pipeline. The first `own_bytes` are guaranteed, so that
+/// small commands still work when other clients have exhausted the frontend's memory pool. The rest
+/// is charged to that pool. Clones share one budget, which is released with the last clone.
 #[derive(Clone)]
 pub(crate) struct MemoryBudget(Arc<Mutex<MemoryUsage>>);
 
@@ -60,24 +62,24 @@ impl MemoryBudget {
         self.lock().share.assign(credential)
     }
 
-    /// Takes more memory.
+    /// Reserves `bytes` more.
     ///
     /// # Errors
-    /// If there is no room. Then nothing is taken.
+    /// If the pool is exhausted. The reservation is then unchanged.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
-        let mut taken = self.lock();
-        let bytes = taken.bytes.saturating_add(bytes);
-        taken.resize(bytes).then_some(()).ok_or_else(out_of_memory)
+        let mut usage = self.lock();
+        let bytes = usage.bytes.saturating_add(bytes);
+        usage.resize(bytes).then_some(()).ok_or_else(out_of_memory)
     }
 
-    /// Releases memory that was taken.
+    /// Releases part of the reservation.
     pub(crate) fn release(&self, bytes: usize) {
-        let mut taken = self.lock();
-        let bytes = taken.bytes - bytes;
-        taken.resize(bytes);
+        let mut usage = self.lock();
+        let bytes = usage.bytes - bytes;
+        usage.resize(bytes);
     }
 
-    /// Takes or releases memory, so that it has this size. Returns false if there is no room.
+    /// Grows or shrinks the reservation to `bytes`. Returns false if the pool is exhausted.
     pub(crate) fn resize(&self, bytes: usize) -> bool {
         self.lock().resize(bytes)
     }
@@ -85,7 +87,8 @@ impl MemoryBudget {
 
 impl MemoryUsage {
     fn resize(&mut self, bytes: usize) -> bool {
-        let [old, new] = [self.bytes, bytes].map(|all| all.saturating_sub(self.own_bytes));
+        let old = self.bytes.saturating_sub(self.own_bytes);
+        let new = bytes.saturating_sub(self.own_bytes);
         if new < old {
             self.share.shrink(old - new);
         } else if new > old && !self.share.grow(new - old) {
@@ -96,8 +99,9 @@ impl MemoryUsage {
     }
 }
 
-/// The bytes that the commands of one write may create without carrying them. The frontend counts
-/// them as if the client had sent them, because all replicas receive and store them.
+/// Counts padding: the bytes that the commands of one write can create beyond their own arguments,
+/// such as the zeros of a `SETRANGE` at a large offset. The frontend charges padding as if the
+/// client had sent it, because all replicas receive and store it.
 #[derive(Default)]
 pub(crate) struct PaddingBudget {
     by_key: BTreeMap<Bytes, usize>,
@@ -105,7 +109,7 @@ pub(crate) struct PaddingBudget {
 }
 
 impl PaddingBudget {
-    /// Adds a command. `bytes_max` is the limit of a value.
+    /// Adds a command's padding. `bytes_max` is the value size limit.
     pub(crate) fn add(&mut self, key: &Bytes, command: &KeyCommand, bytes_max: usize) {
         let bytes = command.padding_bytes(bytes_max);
         let counted = self.by_key.get(key).copied().unwrap_or(0);
@@ -120,15 +124,15 @@ impl PaddingBudget {
     }
 }
 
-/// Divides long work into slices. The frontend shares its thread with all other clients, and with
-/// the node itself.
+/// Splits long-running work into time slices, because the frontend shares its thread with all other
+/// clients and with the node itself.
 #[derive(Default)]
 pub(crate) struct YieldBudget {
     bytes: usize,
 }
 
 impl YieldBudget {
-    /// Counts bytes that were handled. Lets other tasks run at the end of a slice.
+    /// Accounts for processed bytes, and yields to other tasks when the slice is used up.
     pub(crate) async fn spend(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= SLICE_BYTES {

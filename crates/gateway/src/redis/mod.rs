@@ -1,7 +1,8 @@
 //! The Redis frontend: serves RESP2 and RESP3 on top of the store.
 //!
-//! Each database of `SELECT` is a bucket of kind `redis`. `quorate_redis` has the command table. A
-//! command on a key travels to the coordinator of the key, which runs it and returns the reply.
+//! Each numbered Redis database is a bucket of kind `redis`. The command table is in
+//! `quorate_redis`. A key command is sent to the key's coordinator, which runs it and returns the
+//! reply.
 //!
 //! The layers, from top to bottom:
 //!
@@ -13,8 +14,8 @@
 //!
 //! *Invariant:* a command that is not in the table is rejected, and changes nothing.
 //!
-//! *Invariant:* the frontend takes memory before a client makes it keep something, and yields to
-//! other tasks after each slice of work.
+//! *Invariant:* the frontend reserves memory before it retains anything on a client's behalf, and
+//! yields to other tasks after each slice of work.
 
 mod budget;
 mod connection;

@@ -13,22 +13,22 @@ use quorate_redis::{Error, Reply};
 
 use crate::shared::connections::ConnectionStats;
 
-/// The log shows at most so many characters of an error, because a client can choose parts of it.
+/// Logged errors are truncated to this many characters, because clients control parts of them.
 const LOGGED_CHARS_MAX: usize = 300;
 
-/// How a command of a Redis client has ended.
+/// The outcome of a Redis command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outcome {
-    /// The command was carried out.
+    /// The command succeeded.
     Ok,
-    /// The client has made a mistake, such as wrong syntax or a key of another type. Redis would
-    /// return an error, too.
+    /// A client error, such as invalid syntax or a key of the wrong type. Redis would also return
+    /// an error.
     Invalid,
-    /// Quorate has no such command.
+    /// Quorate does not support the command.
     Unsupported,
     /// The token is missing or wrong, or lacks a role.
     Denied,
-    /// The command has exceeded a limit of size, work, memory or disk space.
+    /// The command exceeded a size, work, memory or disk space limit.
     OverLimit,
     /// Too few replicas were reachable, or it is unknown whether a write was stored.
     Unavailable,
@@ -45,7 +45,7 @@ impl Outcome {
         Outcome::Unavailable,
     ];
 
-    /// Its name in metrics, in the log and in the status.
+    /// Returns the label used in metrics, logs and the status.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,14 +58,15 @@ impl Outcome {
         }
     }
 
-    /// Whether Quorate has not done what a correct command asked for. Operators must see this.
+    /// Whether a valid command was refused or failed. Such outcomes are reported to operators.
     #[must_use]
     pub fn is_rejection(self) -> bool {
         !matches!(self, Outcome::Ok | Outcome::Invalid)
     }
 
-    /// Load balancers send `PING` without a token each second. That must not look like a rejection.
-    fn as_counted(self, name: &str) -> Outcome {
+    /// Reclassifies a denied `PING`. Load balancers send one without a token every second, which
+    /// must not look like a rejection.
+    fn reclassify_ping(self, name: &str) -> Outcome {
         match (self, name) {
             (Outcome::Denied, "ping") => Outcome::Invalid,
             _ => self,
@@ -73,7 +74,7 @@ impl Outcome {
     }
 }
 
-/// How a command with this error is counted.
+/// Classifies an error for the statistics.
 pub(crate) fn outcome_of(error: &Error) -> Outcome {
     match error {
         Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
@@ -87,14 +88,14 @@ pub(crate) fn outcome_of(error: &Error) -> Outcome {
     }
 }
 
-/// How often the commands of one name have ended with one outcome.
+/// The number of commands with a given name and outcome.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommandCount {
-    /// The name in lower case, or `unknown`.
+    /// The command name in lower case, or `unknown`.
     pub name: &'static str,
-    /// How they have ended.
+    /// The outcome of the commands.
     pub outcome: Outcome,
-    /// Their number since the start of the frontend.
+    /// The count since the frontend started.
     pub count: u64,
 }
 
@@ -104,12 +105,13 @@ struct OutcomeCounter {
     is_logged: bool,
 }
 
-/// For each name, a tally for each of [`Outcome::ALL`].
+/// One counter per command name and [`Outcome`].
 type CommandCounterTable = HashMap<&'static str, [OutcomeCounter; Outcome::ALL.len()]>;
 
 /// Statistics of the Redis frontend, since its start.
 ///
-/// *Invariant:* clients cannot enlarge them, because names are constants of the program.
+/// *Invariant:* clients cannot make the table grow without bound, because command names are
+/// compile-time constants.
 #[derive(Debug)]
 pub struct RedisStats {
     began: Instant,
@@ -136,39 +138,41 @@ impl Default for RedisStats {
 }
 
 impl RedisStats {
-    fn tallies(&self) -> MutexGuard<'_, CommandCounterTable> {
+    fn lock_counters(&self) -> MutexGuard<'_, CommandCounterTable> {
         // Nothing panics under this lock.
         self.commands.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a command. `name` is in lower case, or `unknown` if Redis has no such command.
     pub fn count(&self, name: &'static str, outcome: Outcome) {
-        let outcome = outcome.as_counted(name);
-        self.tallies().entry(name).or_default()[outcome as usize].count += 1;
+        let outcome = outcome.reclassify_ping(name);
+        self.lock_counters().entry(name).or_default()[outcome as usize].count += 1;
     }
 
-    /// Counts a command that has got this reply. Logs the first rejection of each kind.
+    /// Counts a command by the outcome of its reply, and logs the first rejection of each kind.
     pub(crate) fn count_reply(&self, name: &'static str, reply: &Reply) {
         let outcome = reply.error().map_or(Outcome::Ok, outcome_of);
         self.count(name, outcome);
-        if let Some(error) = reply.error().filter(|_| outcome.is_rejection()) {
+        if outcome.is_rejection()
+            && let Some(error) = reply.error()
+        {
             self.log_first_rejection(name, outcome, error);
         }
     }
 
-    /// Logs a rejection, if it is the first one with this name and this outcome. Returns whether it
-    /// was. The error must contain no values and no tokens.
+    /// Logs a rejection if it is the first with this command name and outcome, and returns whether
+    /// it was logged. The error must not contain values or tokens.
     pub fn log_first_rejection(
         &self,
         name: &'static str,
         outcome: Outcome,
         error: &dyn Display,
     ) -> bool {
-        if !outcome.as_counted(name).is_rejection() {
+        if !outcome.reclassify_ping(name).is_rejection() {
             return false;
         }
         let was_logged = {
-            let mut tallies = self.tallies();
+            let mut tallies = self.lock_counters();
             let tally = &mut tallies.entry(name).or_default()[outcome as usize];
             std::mem::replace(&mut tally.is_logged, true)
         };
@@ -185,13 +189,13 @@ impl RedisStats {
     }
 
     /// Counts bytes that a client has sent.
-    pub fn received(&self, bytes: usize) {
+    pub fn count_received_bytes(&self, bytes: usize) {
         let bytes = bytes as u64;
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts bytes of replies.
-    pub fn sent(&self, bytes: usize) {
+    /// Counts reply bytes sent to a client.
+    pub fn count_sent_bytes(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -207,17 +211,19 @@ impl RedisStats {
         &self.connections
     }
 
-    /// All counts above 0, sorted by name and outcome.
+    /// Returns all non-zero counts, sorted by name and outcome.
     #[must_use]
     pub fn commands(&self) -> Vec<CommandCount> {
         let mut counts = Vec::new();
-        for (name, tallies) in &*self.tallies() {
+        for (name, tallies) in &*self.lock_counters() {
             for (outcome, &OutcomeCounter { count, .. }) in Outcome::ALL.into_iter().zip(tallies) {
-                counts.extend((count > 0).then_some(CommandCount {
-                    name,
-                    outcome,
-                    count,
-                }));
+                if count > 0 {
+                    counts.push(CommandCount {
+                        name,
+                        outcome,
+                        count,
+                    });
+                }
             }
         }
         counts.sort_unstable();
@@ -242,7 +248,7 @@ impl RedisStats {
         self.hits.load(Ordering::Relaxed)
     }
 
-    /// The number of reads that found none.
+    /// The number of reads that found no value.
     #[must_use]
     pub fn misses(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
@@ -264,8 +270,10 @@ mod tests {
             (0..times).for_each(|_| stats.count("set", outcome));
         }
         stats.count("get", Outcome::Denied);
-        let counts = stats.commands().into_iter();
-        let counts = counts.map(|c| format!("{} {} {}", c.name, c.outcome.name(), c.count));
+        let counts = stats
+            .commands()
+            .into_iter()
+            .map(|c| format!("{} {} {}", c.name, c.outcome.name(), c.count));
         assert_eq!(
             counts.collect::<Vec<_>>().join(", "),
             "get denied 1, set ok 1, set invalid 2, set unsupported 3, set denied 4, \
@@ -274,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_of_a_load_balancer_is_no_rejection() {
+    fn an_unauthenticated_ping_is_not_a_rejection() {
         let stats = RedisStats::default();
         stats.count("ping", Outcome::Denied);
         assert!(!stats.commands()[0].outcome.is_rejection());
@@ -289,9 +297,9 @@ mod tests {
             ("set", Outcome::Denied),
             ("set", Outcome::OverLimit),
         ];
-        let logged = (0..1_000).flat_map(|_| rejections);
-        let logged =
-            logged.filter(|(name, outcome)| stats.log_first_rejection(name, *outcome, &""));
+        let logged = (0..1_000)
+            .flat_map(|_| rejections)
+            .filter(|(name, outcome)| stats.log_first_rejection(name, *outcome, &""));
         assert_eq!(logged.collect::<Vec<_>>(), rejections);
     }
 }

@@ -15,7 +15,7 @@ use super::run_queue::{self, InFlightGuard};
 /// immediately would keep the thread busy with rejections.
 const REJECTION_DELAY: Duration = Duration::from_millis(20);
 
-/// Who may use a gateway.
+/// The access policy of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AccessRules {
     /// Whether every request needs a bearer token, except those for `/healthz`, `/readyz`,
@@ -32,16 +32,16 @@ pub struct AccessRules {
     pub rejects_scripts: bool,
 }
 
-/// The routes that an address serves. Every address also serves the public ones. The routes of
-/// administrators are `/metrics`, `/v1/cluster` and all below it.
+/// The routes that an address serves, in addition to the public ones. The admin routes are
+/// `/metrics`, `/v1/cluster` and everything below it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum RouteScope {
     /// All routes.
     #[default]
     All,
-    /// All but those of administrators.
+    /// All except the admin routes.
     Clients,
-    /// Only those of administrators.
+    /// Only the admin routes.
     Administrators,
 }
 
@@ -54,8 +54,8 @@ pub(crate) struct RequestCredential {
 }
 
 impl RequestCredential {
-    /// The client that has sent this token.
-    pub(crate) async fn of(
+    /// Authenticates a token, reloading the credentials once if they may be outdated.
+    pub(crate) async fn authenticate(
         backend: &dyn Backend,
         token: &str,
     ) -> Result<RequestCredential, AuthError> {
@@ -72,14 +72,14 @@ impl RequestCredential {
 }
 
 /// Passes requests to a backend if the sender's token allows them. Routes have no other access to
-/// the backend, so none of them can forget the check. Each call looks up the token again, so that a
-/// revocation also ends a long listing.
+/// the backend, so none can skip the check. Each call looks up the token again, so that a
+/// revocation also stops a long-running listing.
 #[derive(Clone)]
 pub(crate) struct RestrictedBackend {
     backend: Arc<dyn Backend>,
     /// `None` allows every request.
     sender: Option<RequestCredential>,
-    /// The requests that the backend handles, over all clients.
+    /// Limits the requests in flight at the backend, across all clients.
     requests: Arc<ResourcePool>,
     client: Option<ClientAddress>,
     prefers_backpressure: bool,
@@ -87,7 +87,7 @@ pub(crate) struct RestrictedBackend {
 }
 
 impl RestrictedBackend {
-    /// Access without a token, to all of the backend.
+    /// Creates a handle without a token, which allows every request.
     pub(crate) fn new(backend: Arc<dyn Backend>, requests: Arc<ResourcePool>) -> Self {
         RestrictedBackend {
             backend,
@@ -99,15 +99,16 @@ impl RestrictedBackend {
         }
     }
 
-    /// The same access for Redis clients, which rarely retry. See [`Flow::prefers_backpressure`].
+    /// Configures the handle for Redis clients, which rarely retry. See
+    /// [`Flow::prefers_backpressure`].
     pub(crate) fn for_redis(mut self) -> Self {
         self.protocol = Protocol::Redis;
         self.prefers_backpressure = true;
         self
     }
 
-    /// Access to the same backend for this sender, at this address.
-    pub(crate) fn of(
+    /// Returns a handle to the same backend for the given credential and client address.
+    pub(crate) fn for_client(
         &self,
         sender: Option<RequestCredential>,
         client: Option<ClientAddress>,
@@ -119,7 +120,7 @@ impl RestrictedBackend {
         }
     }
 
-    /// The same access for another sender.
+    /// Returns a handle with a different credential and the same client address.
     pub(crate) fn with_sender(&self, sender: Option<RequestCredential>) -> Self {
         RestrictedBackend {
             sender,
@@ -127,7 +128,7 @@ impl RestrictedBackend {
         }
     }
 
-    /// Who is charged for the sender's watches and subscriptions.
+    /// Returns the key to which the sender's watches and subscriptions are charged.
     pub(crate) fn quota_key(&self) -> QuotaKey {
         match &self.sender {
             Some(sender) => QuotaKey::Credential(Arc::clone(&sender.name)),
@@ -135,12 +136,12 @@ impl RestrictedBackend {
         }
     }
 
-    /// An empty share of a resource, for the sender's address and credential.
+    /// Returns an empty permit that is charged to the sender's address and credential.
     pub(crate) fn share_of(&self, resource: &Arc<ResourcePool>) -> ResourcePermit {
-        resource.share_at(self.client, self.sender.as_ref().map(|sender| &sender.name))
+        resource.permit_for(self.client, self.sender.as_ref().map(|sender| &sender.name))
     }
 
-    /// Whether requests can be served now. This is public.
+    /// Checks whether the backend can serve requests. This requires no role.
     pub(crate) fn ready(&self) -> Result<(), String> {
         self.backend.ready()
     }
@@ -154,7 +155,8 @@ impl RestrictedBackend {
         }
     }
 
-    /// Why the sender's token is not accepted now, if it has sent one. Logs the failure.
+    /// Revalidates the sender's token, if any. Logs and returns the error if it is no longer
+    /// accepted.
     pub(crate) fn denied(&self) -> Option<AuthError> {
         let denied = self.backend.credential(&self.sender.as_ref()?.token).err();
         denied.inspect(|denied| self.actor().credential_denied(denied))
@@ -172,8 +174,8 @@ impl RestrictedBackend {
         self.check_request(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
-    /// Whether the token would allow a request that the client has not asked for. A missing role is
-    /// not logged.
+    /// Whether the token would allow a request. A missing role is not logged, because the client
+    /// did not send this request.
     pub(crate) fn allows(&self, request: &Request) -> bool {
         let found = self.credential();
         found.is_ok_and(|found| found.is_none_or(|credential| credential.check(request).is_ok()))
@@ -203,7 +205,7 @@ impl RestrictedBackend {
         checked.inspect_err(|rejection| self.actor().request_rejected(request, rejection))
     }
 
-    /// Carries out the request, if the token allows it.
+    /// Authorizes and executes a request.
     pub(crate) async fn call(&self, mut header: Header, request: Request) -> Response {
         if let Err(rejection) = self.authorize(&mut header, &request) {
             return Response::Rejected(rejection);
@@ -213,9 +215,9 @@ impl RestrictedBackend {
             request,
             Request::Status | Request::Layouts | Request::Describe
         );
-        // If the client leaves, this future is dropped, and the place is free again.
-        let mut place = self.share_of(&self.requests);
-        if !is_status && !place.grow(1) {
+        // If the client disconnects, this future is dropped, which releases the permit.
+        let mut permit = self.share_of(&self.requests);
+        if !is_status && !permit.grow(1) {
             self.backend.count_shed();
             self.actor()
                 .request_rejected(&request, &Rejection::Overloaded);
@@ -225,7 +227,7 @@ impl RestrictedBackend {
             flow: self.flow(),
             frontend_time: run_queue::take_time(),
         };
-        let _begun = run_queue::begin(origin.flow);
+        let _in_flight = run_queue::begin(origin.flow);
         let audit = self.actor().begin(&request);
         let mut response = self.backend.call_for(origin, header, request).await;
         if let Response::Status(status) = &mut response {
@@ -246,15 +248,16 @@ impl RestrictedBackend {
         }
     }
 
-    /// Marks the current task as working on a request, until the result is dropped.
+    /// Marks the current task as having a request in flight, until the guard is dropped.
     pub(crate) fn begin(&self) -> InFlightGuard {
         run_queue::begin(self.flow())
     }
 
-    /// Begins a read or a write of which only the head was read. Returns `None` if it is shed.
+    /// Admission control for a read or write whose body has not been read yet. Returns `None` if
+    /// the request is shed.
     pub(crate) async fn begin_or_shed(&self) -> Option<InFlightGuard> {
         let flow = self.flow();
-        if !run_queue::sheds(flow) {
+        if !run_queue::should_shed(flow) {
             if !self.backend.sheds(flow) {
                 return Some(self.begin());
             }
@@ -264,8 +267,8 @@ impl RestrictedBackend {
         None
     }
 
-    /// Begins an experiment, or returns the one under way. A token needs the role `metrics`, as for
-    /// the cluster's status.
+    /// Starts the `wanted` experiment, or returns the current one. Like the cluster status, this
+    /// requires the `metrics` role.
     pub(crate) async fn experiment(
         &self,
         wanted: Option<Experiment>,

@@ -10,7 +10,7 @@ use quorate_protocol::{Flow, Header, MissingResource, Rejection, Request, Respon
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
 
-/// A result that is still to come.
+/// A boxed future that can be sent between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The client of a request, for fair queueing.
@@ -23,16 +23,17 @@ pub struct RequestSource {
     pub frontend_time: Duration,
 }
 
-/// Carries out requests: a node in this process, or a client of a remote cluster.
+/// Executes requests. Implemented by an in-process node and by a client of a remote cluster.
 ///
-/// The gateway is not generic over its backend, because the compiler would generate all of its code
-/// again for each one.
+/// The gateway uses a trait object rather than a type parameter, to avoid compiling all its code
+/// once per backend.
 pub trait Backend: Send + Sync + 'static {
-    /// Carries out the request and returns its response.
+    /// Executes the request and returns its response.
     ///
-    /// The backend has to respond within the `timeout_ms` of the header, because the gateway has no
-    /// timer of its own. 0 means the backend's default. If the HTTP client disconnects, the gateway
-    /// drops the future. The backend should then end the request, because it may wait for minutes.
+    /// The backend must respond within the header's `timeout_ms` (0 means the backend's default),
+    /// because the gateway has no timer of its own. If the HTTP client disconnects, the gateway
+    /// drops the future. The backend should then cancel the request, which might otherwise wait for
+    /// minutes.
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Response>;
 
     /// Like [`Backend::call`], for a backend with fair queueing among its clients.
@@ -51,19 +52,19 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// The gateway has shed a request that the backend has not seen. This is for metrics.
+    /// Records in the metrics that the gateway shed a request before it reached the backend.
     fn count_shed(&self) {}
 
     /// Whether requests can be served now.
     ///
     /// # Errors
-    /// The reason, as a sentence. `/readyz` returns it.
+    /// A human-readable reason, which `/readyz` returns.
     fn ready(&self) -> Result<(), String>;
 
     /// Starts the `wanted` experiment, if any. Returns the current one.
     ///
     /// # Errors
-    /// If the cluster has no experiments, or if this experiment is impossible.
+    /// If the cluster does not support experiments, or if this experiment is impossible.
     fn experiment(
         &self,
         wanted: Option<Experiment>,
@@ -77,19 +78,21 @@ pub trait Backend: Send + Sync + 'static {
     /// # Errors
     /// If the backend is not a node, or if the client may not read them.
     fn metrics(&self) -> Result<String, Rejection> {
-        let why = "metrics are not available on this endpoint; query a node directly";
-        Err(Rejection::NotFound(MissingResource::Other(why.to_owned())))
+        let message = "metrics are not available on this endpoint; query a node directly";
+        Err(Rejection::NotFound(MissingResource::Other(
+            message.to_owned(),
+        )))
     }
 
     /// The credential that a bearer token belongs to.
     ///
     /// # Errors
-    /// Why the token is not accepted.
+    /// The reason why the token is not accepted.
     fn credential(&self, _token: &str) -> Result<Arc<Credential>, AuthError> {
         Err(AuthError::Unknown)
     }
 
-    /// Reads the credentials again, because a client has sent an unknown token, which may be new.
+    /// Reloads the credentials. Called when a client sends an unknown token, which may be new.
     fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -109,7 +112,7 @@ pub struct Experiment {
     pub partitioned: Vec<String>,
 }
 
-/// The rejection of a cluster that has no experiments.
+/// Returns the rejection for a cluster that does not support experiments.
 #[must_use]
 pub fn no_experiments() -> Rejection {
     Rejection::NotFound(MissingResource::Other(
@@ -120,7 +123,7 @@ pub fn no_experiments() -> Rejection {
 /// Decodes the layout that a node has sent.
 ///
 /// # Errors
-/// The reason, as a sentence.
+/// A message for the client, if the layout is malformed.
 pub(crate) fn parse_layout(json: &[u8]) -> Result<Layout, &'static str> {
     serde_json::from_slice(json).map_err(|error| {
         tracing::error!(%error, "failed to decode layout");

@@ -1,9 +1,9 @@
 //! Accepts the connections of a frontend, and limits their number.
 //!
-//! The credential of a connection is unknown until its first request. So a few connections beyond
-//! the limit are accepted *provisionally*. They may send probes and administrative requests, or
-//! claim a slot from the reserve with a credential. A new one evicts an old one, so idle
-//! connections cannot lock anybody out.
+//! A connection's credential is unknown until its first request, so a few connections beyond the
+//! limit are accepted *provisionally*. They may send probes and administrative requests, or present
+//! a credential to claim a slot from the reserve. New provisional connections evict old ones, so
+//! idle connections cannot lock anybody out.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,13 +23,13 @@ use super::listener::Listener;
 use super::resource_pool::{ClientAddress, ResourcePermit};
 use super::run_queue::RunQueue;
 
-/// How long current requests may continue after a shutdown begins. This is longer than the default
-/// timeout of a request, so that ordinary requests can end. It is limited, because a client that
-/// never finishes its body must not delay the shutdown.
+/// The grace period for requests in flight at shutdown. It exceeds the default request timeout, so
+/// that ordinary requests can complete, but is bounded so that a client that never finishes its
+/// body cannot block the shutdown.
 pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The pause after `accept` has failed because no file descriptor is free. The connection stays in
-/// the system's queue, so without a pause the next attempt would fail at once.
+/// The backoff after `accept` fails for lack of file descriptors. The connection remains in the
+/// listen backlog, so an immediate retry would fail again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A frontend logs at most one rejected connection in this time.
@@ -73,7 +73,7 @@ impl ConnectionStats {
     }
 
     /// How many connections were closed because the client was idle, read a response too slowly, or
-    /// took too long for the TLS handshake or the head of a request.
+    /// took too long for the TLS handshake or the request headers.
     #[must_use]
     pub fn timed_out(&self) -> u64 {
         self.timed_out.load(Ordering::Relaxed)
@@ -92,7 +92,7 @@ impl ConnectionStats {
         self.watches.load(Ordering::Relaxed)
     }
 
-    /// How many watches have ended with a problem.
+    /// How many watches have ended with an error.
     #[must_use]
     pub fn watches_failed(&self) -> u64 {
         self.watches_failed.load(Ordering::Relaxed)
@@ -176,13 +176,14 @@ impl OpenConnection {
         slot.amount() > 0
     }
 
-    /// Lifts the deadline of a provisional connection, for a probe or an administrative request.
+    /// Exempts a provisional connection from its deadline, after a probe or an administrative
+    /// request.
     pub(crate) fn exempt(&self) {
         self.state().is_exempt = true;
     }
 
     /// Completes when a provisional connection has to be closed.
-    async fn expired(&self) {
+    async fn wait_until_expired(&self) {
         if self.is_provisional() {
             let evicted = tokio::time::timeout(PROVISIONAL_TIME_MAX, self.evicted.notified()).await;
             let is_exempt = self.state().is_exempt;
@@ -201,7 +202,7 @@ impl OpenConnection {
         stream: TcpStream,
         serve: impl FnOnce(TcpStream) -> F,
     ) {
-        let mut expired = pin!(self.expired());
+        let mut expired = pin!(self.wait_until_expired());
         let mut first = [0];
         let is_silent = self.is_provisional()
             && tokio::select! {
@@ -232,23 +233,28 @@ impl Drop for OpenConnection {
     }
 }
 
-/// The provisional connections of a frontend, the oldest first.
+/// The provisional connections of a frontend, oldest first.
 struct ProvisionalConnections {
     connections: Vec<Weak<OpenConnection>>,
     max: usize,
 }
 
 impl ProvisionalConnections {
-    /// Adds a connection. If half of the places are taken, evicts the oldest connection of the
-    /// address that has the most. Returns false if evicted connections still fill the other half.
+    /// Adds a connection. If the list is half full, evicts the oldest connection of the address
+    /// that has the most. Returns false if the list is full because evicted connections have yet to
+    /// close.
     fn add(&mut self, new: &Arc<OpenConnection>) -> bool {
         self.connections
             .retain(|weak| weak.upgrade().is_some_and(|open| open.is_provisional()));
         if self.connections.len() >= self.max {
             return false;
         }
-        let all = self.connections.iter().filter_map(Weak::upgrade);
-        let waiting: Vec<_> = all.filter(|open| !open.state().is_evicted).collect();
+        let waiting: Vec<_> = self
+            .connections
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|open| !open.state().is_evicted)
+            .collect();
         let mut counts = BTreeMap::<ClientAddress, usize>::new();
         for open in &waiting {
             *counts.entry(open.client).or_default() += 1;
@@ -256,7 +262,9 @@ impl ProvisionalConnections {
         // Among equal elements, `max_by_key` returns the last.
         let newest_first = waiting.iter().rev();
         let victim = newest_first.max_by_key(|c| (counts[&c.client], !c.state().is_exempt));
-        if let Some(victim) = victim.filter(|_| waiting.len() >= self.max / 2) {
+        if waiting.len() >= self.max / 2
+            && let Some(victim) = victim
+        {
             victim.state().is_evicted = true;
             victim.evicted.notify_one();
         }
@@ -268,9 +276,9 @@ impl ProvisionalConnections {
 /// Accepts connections until `shutdown` completes. The future that `connect` returns serves a
 /// connection through [`OpenConnection::serve`], in a task under the frontend's [`RunQueue`].
 ///
-/// A client gets the text `too_many` if the frontend, or the client, has too many connections. It
-/// is `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
-/// many open files), it pauses and tries again.
+/// The text `too_many` is sent to a client that exceeds the total or per-client connection limit.
+/// It is `None` for TLS listeners, whose clients could not read plain text. If `accept` fails (too
+/// many open files), the loop backs off and retries.
 pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: impl Into<Listener>,
     limits: &Limits,
@@ -301,7 +309,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
                 continue;
             }
         };
-        let client = ClientAddress::at(address.ip());
+        let client = ClientAddress::new(address.ip());
         let open = Arc::new(OpenConnection {
             client,
             state: Mutex::new(State {
@@ -320,7 +328,8 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
                 log_rejection(&listener, client, limits, is_full);
             }
             if provisional.connections.len() >= provisional.max / 4 * 3 {
-                // Evicted connections close, and the others read their requests.
+                // Yield, so that evicted connections can close and the others can read their
+                // requests.
                 tokio::task::yield_now().await;
             }
             if !provisional.add(&open) {
@@ -328,7 +337,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
                 continue;
             }
         }
-        // A small response would otherwise wait for the acknowledgement of the previous one.
+        // Nagle's algorithm would delay a small response until the previous one is acknowledged.
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
@@ -337,10 +346,10 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// Logs a rejected connection, with the setting that has caused it. `is_full` says whether the
-/// limit of the whole frontend was reached, and not only that of the client.
+/// Logs a rejected connection and the setting that caused it. `is_full` is true if the frontend's
+/// total limit was reached, rather than the per-client limit.
 fn log_rejection(listener: &Listener, client: ClientAddress, limits: &Limits, is_full: bool) {
-    let why = if is_full {
+    let reason = if is_full {
         "connection limit reached; check http_connections_max and the open file limit"
     } else {
         "per-address connection limit reached; behind a load balancer, set http_client_percent \
@@ -351,24 +360,25 @@ fn log_rejection(listener: &Listener, client: ClientAddress, limits: &Limits, is
         %client,
         connections_max = limits.connections_max,
         client_percent = limits.client_percent,
-        "rejecting connections: {why} (logged once per minute)"
+        "rejecting connections: {reason} (logged once per minute)"
     );
 }
 
-/// Sends the reason, as far as this is possible without waiting, and closes the connection.
+/// Sends the reason on a best-effort basis, without blocking, and closes the connection.
 fn reject(stream: TcpStream, reason: Option<&str>) {
     let Some(reason) = reason else {
         return;
     };
-    let say = || {
-        let mut stream = stream.into_std()?;
-        stream.write_all(reason.as_bytes())?;
-        stream.shutdown(Shutdown::Write)?;
-        // Closing a socket with unread bytes resets the connection, and the client might lose the
-        // response.
-        stream.read(&mut [0; 4096])
-    };
-    if let Err(error) = say() {
+    if let Err(error) = write_and_shut_down(stream, reason) {
         tracing::trace!(%error, "failed to send connection limit error to client");
     }
+}
+
+fn write_and_shut_down(stream: TcpStream, text: &str) -> std::io::Result<usize> {
+    let mut stream = stream.into_std()?;
+    stream.write_all(text.as_bytes())?;
+    stream.shutdown(Shutdown::Write)?;
+    // Closing a socket with unread bytes resets the connection, and the client might lose the
+    // response.
+    stream.read(&mut [0; 4096])
 }

@@ -8,54 +8,54 @@ use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
 use super::resource_pool::{self, ResourcePool};
 
-/// A credential gets at most this share of the memory for watches, because they last.
+/// The maximum percentage of watch memory per credential. It is capped because watches are
+/// long-lived.
 const WATCH_PERCENT_MAX: usize = 50;
 
 /// The limits of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The largest value, in bytes. If a request announces more, it is rejected before its body is
-    /// read.
+    /// The maximum value size, in bytes. A request that declares a larger size is rejected before
+    /// its body is read.
     pub value_bytes_max: usize,
-    /// The maximum size of all unfinished bodies in memory, in bytes, over all connections. When
-    /// they reach this size, the gateway rejects further bodies with 503 until one is finished. A
-    /// limit below `value_bytes_max` is raised to `value_bytes_max`. Each compressed body needs
-    /// half a MiB more. Without a limit, a thousand slow uploads of the largest value would use
-    /// gigabytes. The buffers of unauthenticated connections and the headers of waiting requests
-    /// also count against this limit.
+    /// The maximum total size of partially received request bodies, in bytes, across all
+    /// connections. At this limit, the gateway rejects further bodies with 503 until one completes.
+    /// Without it, a thousand slow uploads of the largest value would use gigabytes. A limit below
+    /// `value_bytes_max` is raised to `value_bytes_max`. Each compressed body needs an extra half
+    /// MiB. The buffers of unauthenticated connections and the headers of waiting requests also
+    /// count against this limit.
     pub body_bytes_max: usize,
-    /// The maximum size of all responses in memory, in bytes, over all connections. A response is
-    /// in memory until its client has read it. When they reach this size, the gateway responds to
-    /// requests with 503. A limit below the largest possible response is raised.
+    /// The maximum total size of buffered responses, in bytes, across all connections. A response
+    /// is buffered until its client has read it. At this limit, the gateway rejects requests with
+    /// 503. A limit below the largest possible response is raised to that size.
     pub response_bytes_max: usize,
     /// The maximum number of open connections. Each takes a file descriptor.
     pub connections_max: usize,
     /// The maximum number of requests that the backend handles at the same time. Operations of a
     /// batch count as requests.
     pub requests_max: usize,
-    /// How many percent of `connections_max`, `body_bytes_max`, `response_bytes_max` and
-    /// `requests_max` one client may use. A client is an IPv4 address, or the /64 network of an
-    /// IPv6 address. With 100, one client can shut out all others without a credential.
+    /// The percentage of `connections_max`, `body_bytes_max`, `response_bytes_max` and
+    /// `requests_max` that one client may use. A client is an IPv4 address or an IPv6 /64 network.
+    /// At 100, one client can lock out all other clients that have no credential.
     pub client_percent: usize,
-    /// How many percent of the same limits one credential may use. Even with 100, other credentials
-    /// get a [reserve](Shares::with_reserve).
+    /// The percentage of the same limits that one credential may use. Even at 100, other
+    /// credentials get a [reserve](ResourcePool::with_reserve).
     pub credential_percent: usize,
-    /// How long a connection may take to send the complete head of a request. The time starts when
-    /// the connection opens or when the last response was sent, so this also limits how long a
-    /// connection may be idle.
+    /// The timeout for receiving a request's headers. It starts when the connection opens or the
+    /// last response was sent, so it is also the idle timeout.
     pub idle_max: Duration,
-    /// The time in which a body or a response must make progress. If it has transferred at least
-    /// `bytes_per_second_min` on average, it gets another window. Otherwise a body is rejected with
-    /// 408, and the connection of a response is closed. A shorter window would disconnect clients
-    /// on bad links. With a longer one, slow clients would occupy memory for longer.
+    /// The window over which `bytes_per_second_min` is enforced. If a transfer is slower on
+    /// average, a request body is rejected with 408, and a response's connection is closed. A
+    /// shorter window would disconnect clients on bad links; a longer one would let slow clients
+    /// hold memory for longer.
     pub rate_window: Duration,
     /// The minimum rate at which a client must send a body or read a response.
     pub bytes_per_second_min: usize,
-    /// The maximum rate of requests for each credential. More are rejected with 429. 0 means no
+    /// The request rate limit per credential. Excess requests are rejected with 429. 0 means no
     /// limit.
     pub requests_per_second_max: usize,
-    /// The maximum rate of the bodies of each credential's requests and responses together. 0 means
-    /// no limit.
+    /// The bandwidth limit per credential, for request and response bodies combined. 0 means no
+    /// limit.
     pub bytes_per_second_max: usize,
     /// Records the clients that reach these limits.
     pub throttled_clients: ThrottledClients,
@@ -87,16 +87,17 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Divides `max` of a resource among the clients. The limit of a client is at least `min`.
+    /// Creates a resource pool of size `max`, with per-client and per-credential limits of at least
+    /// `min`.
     #[must_use]
     pub fn shares(&self, resource: &'static str, max: usize, min: usize) -> Arc<ResourcePool> {
         let [address_max, credential_max] = [self.client_percent, self.credential_percent]
-            .map(|percent| resource_pool::part(max, percent).max(min));
+            .map(|percent| resource_pool::percent_of(max, percent).max(min));
         let throttled_clients = Some((self.throttled_clients.clone(), resource));
         ResourcePool::new(max.max(min), address_max, credential_max, throttled_clients)
     }
 
-    /// The memory for watches and subscriptions.
+    /// Creates the memory pool for watches and subscriptions.
     pub(crate) fn watches(&self) -> Arc<ResourcePool> {
         let limits = Limits {
             credential_percent: self.watch_percent(),
@@ -106,11 +107,12 @@ impl Limits {
         limits.shares("watch memory", max, self.response_max())
     }
 
-    /// The memory for the encoded events that watches share. A full cache rejects no request.
+    /// Creates the memory pool for the encoded events that watches share. A full cache causes no
+    /// rejections.
     pub(crate) fn event_cache(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max() / 4;
         let [address_max, credential_max] = [self.client_percent, self.watch_percent()]
-            .map(|percent| resource_pool::part(max, percent));
+            .map(|percent| resource_pool::percent_of(max, percent));
         ResourcePool::new(max, address_max, credential_max, None)
     }
 
@@ -119,48 +121,49 @@ impl Limits {
         percent.min(WATCH_PERCENT_MAX)
     }
 
-    /// The memory for unfinished bodies, shared by all clients.
+    /// Creates the memory pool for partially received request bodies.
     pub(crate) fn bodies(&self) -> Arc<ResourcePool> {
         let max = self.body_memory_max();
         self.shares("request memory", max, self.value_bytes_max)
     }
 
-    /// The size of [`bodies`](Self::bodies).
+    /// Returns the size of the [request body pool](Self::bodies).
     pub(crate) fn body_memory_max(&self) -> usize {
         self.body_bytes_max.max(self.value_bytes_max)
     }
 
-    /// The memory for responses, shared by all clients.
+    /// Creates the memory pool for responses.
     pub(crate) fn responses(&self) -> Arc<ResourcePool> {
         let max = self.response_memory_max();
         self.shares("response memory", max, self.response_max())
     }
 
-    /// The memory for responses: `response_bytes_max`, or the largest response if that is more.
+    /// Returns the size of the response pool: `response_bytes_max`, or the largest response if that
+    /// is larger.
     #[must_use]
     pub fn response_memory_max(&self) -> usize {
         self.response_bytes_max.max(self.response_max())
     }
 
-    /// The largest response has all siblings of a key, in base64.
+    /// Returns the size of the largest response, which contains all siblings of a key in base64.
     #[must_use]
     pub fn response_max(&self) -> usize {
         self.value_bytes_max
             .saturating_mul(2 * SIBLINGS_BYTES_FACTOR)
     }
 
-    /// How many requests the backend handles for one client at the same time.
+    /// Returns the maximum number of concurrent requests per client.
     #[must_use]
     pub fn client_requests_max(&self) -> usize {
-        resource_pool::part(self.requests_max, self.client_percent).max(1)
+        resource_pool::percent_of(self.requests_max, self.client_percent).max(1)
     }
 
-    /// The requests that the backend handles at the same time, shared by all clients.
+    /// Creates the pool that limits concurrent requests.
     pub(crate) fn requests(&self) -> Arc<ResourcePool> {
         self.shares("concurrent requests", self.requests_max, 1)
     }
 
-    /// The connections, shared by all clients.
+    /// Creates the pool of connection slots.
     pub(crate) fn connections(&self) -> Arc<ResourcePool> {
         self.shares("connections", self.connections_max, 1)
     }

@@ -10,9 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 /// One or several listening sockets that serve one frontend, with the same limits.
 #[derive(Debug)]
 pub struct Listener {
-    /// At least one.
+    /// Never empty.
     sockets: Vec<TcpListener>,
-    /// The socket that is asked first for the next connection, so that none of them starves.
+    /// The index of the socket to poll first. It rotates so that no socket is starved.
     next: usize,
 }
 
@@ -26,7 +26,7 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
-    /// Also accepts the connections of this socket.
+    /// Adds another socket to accept connections from.
     pub fn add(&mut self, socket: TcpListener) {
         self.sockets.push(socket);
     }
@@ -39,7 +39,7 @@ impl Listener {
         self.sockets[0].local_addr()
     }
 
-    /// Waits for a connection. Cancelling this future loses none.
+    /// Waits for a connection. This method is cancel safe.
     pub(crate) async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
         poll_fn(|context| {
             for _ in 0..self.sockets.len() {

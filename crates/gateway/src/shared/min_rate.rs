@@ -15,13 +15,13 @@ use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
 /// The bytes that must be transferred in a window at this minimum rate.
-pub(crate) fn bytes_in(window: Duration, bytes_per_second: usize) -> usize {
+pub(crate) fn min_bytes_per_window(window: Duration, bytes_per_second: usize) -> usize {
     (window.as_secs_f64() * bytes_per_second as f64) as usize
 }
 
-/// The maximum number of unsent bytes in the system's socket buffer. The default is several
-/// megabytes. With such a buffer, the gateway would see no progress of a slow client for minutes,
-/// as if the client did not read at all.
+/// The maximum number of unsent bytes in the kernel's socket buffer. With the default of several
+/// megabytes, the gateway would see no progress for minutes, and could not distinguish a slow
+/// client from a stalled one.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
@@ -52,23 +52,23 @@ impl MinRateStream {
         MinRateStream {
             stream,
             window,
-            bytes_min: bytes_in(window, bytes_per_second),
+            bytes_min: min_bytes_per_window(window, bytes_per_second),
             window_end: None,
             bytes_read: 0,
         }
     }
 
-    /// Checks the result of an attempt to write `given` bytes.
+    /// Checks the result of an attempt to write `attempted` bytes.
     fn check_progress(
         &mut self,
         cx: &mut Context<'_>,
-        given: usize,
+        attempted: usize,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         match written {
             Poll::Ready(Ok(count)) => {
                 self.bytes_read += count;
-                if count == given || self.bytes_read >= self.bytes_min {
+                if count == attempted || self.bytes_read >= self.bytes_min {
                     self.window_end = None;
                 }
                 Poll::Ready(Ok(count))
@@ -119,9 +119,9 @@ impl AsyncWrite for MinRateStream {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let given = slices.iter().map(|slice| slice.len()).sum();
+        let attempted = slices.iter().map(|slice| slice.len()).sum();
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.check_progress(cx, given, written)
+        self.check_progress(cx, attempted, written)
     }
 
     fn is_write_vectored(&self) -> bool {

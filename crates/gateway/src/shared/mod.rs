@@ -1,10 +1,10 @@
 //! Code shared by both protocols. Nothing here imports `http` or `redis`.
 //!
 //! - `backend` is the interface to the store, and `access` authorizes each request.
-//! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
-//! - `limits` has the limits of a frontend. `resource_pool` divides them among clients, and
-//!   `quotas` limits the rates of credentials.
-//! - `run_queue` divides the time of the thread.
+//! - `listener`, `connections`, `tls` and `min_rate` accept and supervise connections.
+//! - `limits` defines a frontend's limits. `resource_pool` divides them among clients, and `quotas`
+//!   enforces per-credential rate limits.
+//! - `run_queue` schedules the connections' tasks fairly.
 
 pub(crate) mod access;
 pub(crate) mod backend;

@@ -20,9 +20,10 @@ pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// make all clients reconnect.
 const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The cluster behind a backend. Its requests serve all clients of the frontend, so no token limits
-/// them. The frontend checks the token of each client that gets notifications.
-pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
+/// Wraps a backend in a client for the notification feeds. Its requests serve all of the frontend's
+/// clients, so they carry no token. Instead, the frontend checks the token of each client that
+/// receives notifications.
+pub(crate) fn cluster_client(backend: &Arc<dyn Backend>) -> Arc<ClusterClient> {
     let backend = Arc::clone(backend);
     ClusterClient::new(move |header, request| {
         let backend = Arc::clone(&backend);
@@ -50,8 +51,8 @@ impl ReadinessCheck {
     }
 }
 
-/// The memory and the time for the watches and subscriptions of a frontend. The memory is separate
-/// from that for responses, because they last and must not crowd out responses.
+/// Accounts for the memory and CPU time of a frontend's watches and subscriptions. They have their
+/// own memory pool, because they are long-lived and must not crowd out responses.
 pub(crate) struct WatchUsageTracker {
     memory: Arc<ResourcePool>,
     cache_memory: Arc<ResourcePool>,
@@ -76,21 +77,21 @@ impl WatchUsageTracker {
         }
     }
 
-    /// The account of the client that has this access.
-    pub(crate) fn of(&self, backend: &RestrictedBackend) -> WatchAccount {
+    /// Returns the account for the quota key of `backend`.
+    pub(crate) fn account_for(&self, backend: &RestrictedBackend) -> WatchAccount {
         // Nothing panics under this lock.
-        let mut all = self
+        let mut throttles = self
             .throttles
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if all.len() == all.capacity() {
-            all.retain(|_, throttle| throttle.strong_count() > 0);
-            let len = all.len();
-            all.reserve(len);
+        if throttles.len() == throttles.capacity() {
+            throttles.retain(|_, throttle| throttle.strong_count() > 0);
+            let len = throttles.len();
+            throttles.reserve(len);
         }
-        let known = all.entry(backend.quota_key()).or_default();
-        let throttle = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&throttle);
+        let entry = throttles.entry(backend.quota_key()).or_default();
+        let throttle = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&throttle);
         WatchAccount {
             quota_key: backend.quota_key(),
             throttle,
@@ -112,7 +113,7 @@ impl WatchAccount {
         self.cache_memory.share_of(self.quota_key.clone())
     }
 
-    /// The budget for a watch of the client that has this access.
+    /// Creates the budget for one watch of the client behind `backend`.
     pub(crate) fn budget(&self, backend: &RestrictedBackend, quotas: &Arc<Quotas>) -> WatchBudget {
         WatchBudget {
             memory: self.share(),

@@ -1,12 +1,12 @@
 //! Rate limiting with token buckets: requests and bytes per second for each credential.
 //!
-//! Each credential has two token buckets. They fill up continuously, and hold at most what fills up
-//! in one second. A request is rejected while one of them is used up.
+//! Each credential has two token buckets, which refill continuously and hold at most one second's
+//! worth of tokens. A request is rejected while either bucket is empty.
 //!
-//! Values are charged when they were read, and other bodies when they are transferred, because
-//! their size is not known before. So a token bucket can go below zero, and a value larger than the
-//! limit still gets through. General rate limiters, such as the crate `governor`, must know the
-//! cost before the transfer.
+//! Values are charged after they are read, and other bodies as they are transferred, because their
+//! size is not known in advance. A token bucket can therefore go negative, and a value larger than
+//! the limit still gets through. General-purpose rate limiters, such as the `governor` crate, must
+//! know the cost before the transfer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,20 +16,20 @@ use quorate_access::ThrottledClients;
 
 use super::limits::Limits;
 
-/// The rate limits, and what each credential may still use.
+/// The rate limits, and each credential's remaining quota.
 #[derive(Debug)]
 pub struct Quotas {
     throttled_clients: ThrottledClients,
     requests: Rate,
     bytes: Rate,
-    /// Each credential by its name. Only valid credentials get here, so their number is limited.
+    /// Keyed by credential name. Only valid credentials get an entry, which bounds the map.
     left: Mutex<BTreeMap<String, QuotaBalance>>,
 }
 
 /// A credential has used up a token bucket. Each protocol reports this in its own way.
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaExceeded {
-    /// The setting with the limit.
+    /// The name of the setting whose limit was exceeded.
     pub setting: &'static str,
     /// How long until the token bucket covers the request.
     pub wait: Duration,
@@ -55,22 +55,21 @@ impl Rate {
     }
 
     /// The token bucket balance after more time has elapsed.
-    fn refill(self, left: f64, passed: Duration) -> f64 {
-        self.0.map_or(left, |rate| {
-            (left + rate * passed.as_secs_f64()).min(rate.max(1.0))
+    fn refill(self, balance: f64, elapsed: Duration) -> f64 {
+        self.0.map_or(balance, |rate| {
+            (balance + rate * elapsed.as_secs_f64()).min(rate.max(1.0))
         })
     }
 
     /// How long until the token bucket covers one request or byte. `None` if it already does.
-    fn wait(self, left: f64) -> Option<Duration> {
-        self.0
-            .filter(|_| left < 1.0)
-            .map(|rate| Duration::from_secs_f64((1.0 - left) / rate))
+    fn wait(self, balance: f64) -> Option<Duration> {
+        let rate = self.0?;
+        (balance < 1.0).then(|| Duration::from_secs_f64((1.0 - balance) / rate))
     }
 }
 
 impl Quotas {
-    /// Full token buckets with the rates of `limits`.
+    /// Creates the rate limiter for `limits`. Token buckets start full.
     #[must_use]
     pub fn new(limits: &Limits) -> Arc<Quotas> {
         Arc::new(Quotas {
@@ -81,7 +80,7 @@ impl Quotas {
         })
     }
 
-    /// Charges one request, once the token buckets of the credential cover it.
+    /// Waits until the credential's token buckets admit one request, and charges it.
     pub(crate) async fn wait(&self, credential: &str) {
         while let Err(QuotaExceeded { wait, .. }) = self.admit(credential) {
             tokio::time::sleep(wait).await;
@@ -99,13 +98,13 @@ impl Quotas {
     /// # Errors
     /// If the credential has used up a token bucket. Nothing is charged or reported then.
     pub fn try_admit(&self, credential: &str, size: usize) -> Result<(), QuotaExceeded> {
-        let mut all = self.lock();
-        let left = self.remaining_of(&mut all, credential, Instant::now());
-        let requests = self.requests.wait(left.requests);
-        let bytes = self.bytes.wait(left.bytes);
+        let mut balances = self.lock();
+        let balance = self.refilled_balance(&mut balances, credential, Instant::now());
+        let requests = self.requests.wait(balance.requests);
+        let bytes = self.bytes.wait(balance.bytes);
         if requests.is_none() && bytes.is_none() {
-            left.requests -= 1.0;
-            left.bytes -= size as f64;
+            balance.requests -= 1.0;
+            balance.bytes -= size as f64;
             return Ok(());
         }
         let (setting, wait) = if bytes > requests {
@@ -124,19 +123,19 @@ impl Quotas {
         credential: &str,
         count: usize,
     ) -> Result<(), QuotaExceeded> {
-        let mut all = self.lock();
-        let left = self.remaining_of(&mut all, credential, Instant::now());
-        if self.requests.0.is_some() && left.requests < 0.0 {
-            let wait = self.requests.wait(left.requests).unwrap_or_default();
+        let mut balances = self.lock();
+        let balance = self.refilled_balance(&mut balances, credential, Instant::now());
+        if self.requests.0.is_some() && balance.requests < 0.0 {
+            let wait = self.requests.wait(balance.requests).unwrap_or_default();
             let setting = "http_requests_per_second_max";
             self.throttled_clients.report(credential, setting);
             return Err(QuotaExceeded { setting, wait });
         }
-        left.requests -= count as f64;
+        balance.requests -= count as f64;
         Ok(())
     }
 
-    /// Whether the rate of bytes is limited.
+    /// Whether a bandwidth limit is configured.
     pub(crate) fn limits_bytes(&self) -> bool {
         self.bytes.0.is_some()
     }
@@ -146,45 +145,45 @@ impl Quotas {
         let Some(rate) = self.bytes.0 else {
             return;
         };
-        let mut all = self.lock();
-        // Without a refill first, the next one may forgive this charge. For less than a
-        // millisecond of the rate, that is not worth reading the clock.
+        let mut balances = self.lock();
+        // Without a refill first, the next refill may cancel out this charge. That error is not
+        // worth a clock read if the charge is less than a millisecond's worth of the rate.
         if (count as f64) < rate / 1_000.0
-            && let Some(left) = all.get_mut(credential)
+            && let Some(balance) = balances.get_mut(credential)
         {
-            left.bytes -= count as f64;
+            balance.bytes -= count as f64;
             return;
         }
-        self.remaining_of(&mut all, credential, Instant::now())
+        self.refilled_balance(&mut balances, credential, Instant::now())
             .bytes -= count as f64;
     }
 
-    fn remaining_of<'a>(
+    fn refilled_balance<'a>(
         &self,
-        all: &'a mut BTreeMap<String, QuotaBalance>,
+        balances: &'a mut BTreeMap<String, QuotaBalance>,
         credential: &str,
         now: Instant,
     ) -> &'a mut QuotaBalance {
-        if !all.contains_key(credential) {
+        if !balances.contains_key(credential) {
             let full = |rate: Rate| rate.0.unwrap_or_default().max(1.0);
-            let left = QuotaBalance {
+            let balance = QuotaBalance {
                 requests: full(self.requests),
                 bytes: full(self.bytes),
                 at: now,
             };
-            all.insert(credential.to_owned(), left);
+            balances.insert(credential.to_owned(), balance);
         }
-        let left = all.get_mut(credential).expect("it was just added");
-        let passed = now.saturating_duration_since(left.at);
-        left.requests = self.requests.refill(left.requests, passed);
-        left.bytes = self.bytes.refill(left.bytes, passed);
-        left.at = now;
-        left
+        let balance = balances.get_mut(credential).expect("it was just added");
+        let elapsed = now.saturating_duration_since(balance.at);
+        balance.requests = self.requests.refill(balance.requests, elapsed);
+        balance.bytes = self.bytes.refill(balance.bytes, elapsed);
+        balance.at = now;
+        balance
     }
 
-    /// Moves the credential's last request into the past.
+    /// Simulates the passage of time, by moving the credential's last update into the past.
     #[cfg(test)]
-    pub(crate) fn let_pass(&self, credential: &str, time: Duration) {
+    pub(crate) fn advance_time(&self, credential: &str, time: Duration) {
         self.lock().get_mut(credential).unwrap().at -= time;
     }
 
@@ -212,7 +211,7 @@ mod tests {
         assert!(quotas.admit("a").is_ok() && quotas.admit("a").is_ok());
         assert!(quotas.admit("a").is_err());
         assert!(quotas.admit("b").is_ok());
-        quotas.let_pass("a", Duration::from_secs(60));
+        quotas.advance_time("a", Duration::from_secs(60));
         assert!(quotas.admit("a").is_ok() && quotas.admit("a").is_ok());
         assert!(quotas.admit("a").is_err(), "it holds one second's worth");
     }

@@ -1,8 +1,8 @@
 //! Per-client caps on a shared resource, such as memory, so that one client cannot exhaust it.
 //!
-//! Each limit has a reserve of a quarter on top, which is divided by dynamic thresholds (Choudhury
-//! and Hahne, 1998): a credential may hold four times as much as is still free. So a single
-//! credential gets the whole limit, the next one four fifths of the reserve, and so on.
+//! Each limit has an additional reserve of 25 %, which is shared out by dynamic thresholds
+//! (Choudhury and Hahne, 1998): a credential may hold four times the amount that remains free. A
+//! single credential thus gets the whole limit, the next one four fifths of the reserve, and so on.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,14 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_access::ThrottledClients;
 
-/// The unit that a limit applies to: an IPv4 address, or the /64 network of an IPv6 address,
-/// because one machine commonly has all addresses of such a network.
-/// Clients are equal if that unit is equal.
+/// A client's address, compared by the unit that limits apply to: an IPv4 address, or an IPv6 /64
+/// network, because one machine commonly owns a whole /64.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientAddress(IpAddr);
 
 impl ClientAddress {
-    pub(crate) fn at(address: IpAddr) -> ClientAddress {
+    pub(crate) fn new(address: IpAddr) -> ClientAddress {
         ClientAddress(address.to_canonical())
     }
 
@@ -77,7 +76,7 @@ pub(crate) enum QuotaKey {
     Credential(Arc<str>),
 }
 
-/// The reserve is this part of a limit.
+/// The reserve is the limit divided by this number.
 const RESERVE_DIVISOR: usize = 4;
 
 /// The limits of a resource, and how much of it each client uses.
@@ -98,7 +97,7 @@ struct PoolUsage {
     by_credential: Usage<Arc<str>>,
 }
 
-/// The amounts of all clients that use anything. The client `None` is not counted.
+/// The usage per client, without entries for zero usage. The client `None` is not tracked.
 #[derive(Debug)]
 struct Usage<K>(BTreeMap<K, usize>);
 
@@ -109,22 +108,24 @@ impl<K> Default for Usage<K> {
 }
 
 impl<K: Ord + Clone> Usage<K> {
-    fn of(&self, client: &K) -> usize {
+    fn used_by(&self, client: &K) -> usize {
         self.0.get(client).copied().unwrap_or(0)
     }
 
     fn add(&mut self, client: Option<&K>, amount: usize) {
-        if let Some(client) = client.filter(|_| amount > 0) {
+        if amount > 0
+            && let Some(client) = client
+        {
             *self.0.entry(client.clone()).or_default() += amount;
         }
     }
 
     fn subtract(&mut self, client: Option<&K>, amount: usize) {
         if let Some(client) = client
-            && let Some(own) = self.0.get_mut(client)
+            && let Some(used) = self.0.get_mut(client)
         {
-            *own -= amount;
-            if *own == 0 {
+            *used -= amount;
+            if *used == 0 {
                 self.0.remove(client);
             }
         }
@@ -140,8 +141,8 @@ pub struct ResourcePermit {
     amount: usize,
 }
 
-/// So many percent of `max`, rounded down.
-pub(crate) fn part(max: usize, percent: usize) -> usize {
+/// Returns `percent` percent of `max`, rounded down, without overflowing.
+pub(crate) fn percent_of(max: usize, percent: usize) -> usize {
     max / 100 * percent + max % 100 * percent / 100
 }
 
@@ -162,30 +163,30 @@ impl ResourcePool {
         })
     }
 
-    /// The most that all credentials together can take under this limit.
+    /// Returns `max` plus its reserve: the most that all credentials together can hold.
     #[must_use]
     pub fn with_reserve(max: usize) -> usize {
         max.saturating_add(max / RESERVE_DIVISOR)
     }
 
-    /// The most that one credential can take.
+    /// Returns the most that one credential can hold.
     #[must_use]
     pub fn credential_max(&self) -> usize {
         self.credential_max
     }
 
-    /// An empty share for a client without a credential.
+    /// Returns an empty permit for a client without a credential.
     pub(crate) fn share(self: &Arc<Self>, address: Option<ClientAddress>) -> ResourcePermit {
-        self.share_at(address, None)
+        self.permit_for(address, None)
     }
 
-    /// An empty share for a credential, regardless of its address.
+    /// Returns an empty permit for a credential, regardless of its address.
     #[must_use]
     pub fn share_for(self: &Arc<Self>, credential: &Arc<str>) -> ResourcePermit {
-        self.share_at(None, Some(credential))
+        self.permit_for(None, Some(credential))
     }
 
-    /// An empty permit for a quota key.
+    /// Returns an empty permit for a quota key.
     pub(crate) fn share_of(self: &Arc<Self>, quota_key: QuotaKey) -> ResourcePermit {
         match quota_key {
             QuotaKey::Local => self.share(None),
@@ -194,8 +195,8 @@ impl ResourcePool {
         }
     }
 
-    /// An empty share that counts for both an address and a credential.
-    pub(crate) fn share_at(
+    /// Returns an empty permit that is charged to both an address and a credential.
+    pub(crate) fn permit_for(
         self: &Arc<Self>,
         address: Option<ClientAddress>,
         credential: Option<&Arc<str>>,
@@ -208,20 +209,20 @@ impl ResourcePool {
         }
     }
 
-    /// How much a client can take, so that half of its limit is still available to it afterwards.
+    /// Returns how much a client can acquire while keeping half of its limit available.
     pub(crate) fn headroom(
         &self,
         address: Option<ClientAddress>,
         credential: Option<&Arc<str>>,
     ) -> usize {
-        let taken = self.lock();
-        let own = address.map_or(0, |address| taken.by_address.of(&address));
-        let free = self.max.saturating_sub(taken.all);
+        let usage = self.lock();
+        let own = address.map_or(0, |address| usage.by_address.used_by(&address));
+        let free = self.max.saturating_sub(usage.all);
         let mut limit = self.address_max;
         let mut available = free.min(limit.saturating_sub(own));
         if let Some(name) = credential {
             limit = limit.min(self.credential_max);
-            available = available.min(self.credential_max - taken.by_credential.of(name));
+            available = available.min(self.credential_max - usage.by_credential.used_by(name));
         }
         available.saturating_sub(limit / 2)
     }
@@ -256,7 +257,8 @@ impl ResourcePermit {
         self.credential.as_deref()
     }
 
-    /// Enlarges the share. If this exceeds a limit, reports the client and returns false instead.
+    /// Grows the permit. If that would exceed a limit, reports the client as throttled and returns
+    /// false.
     pub fn grow(&mut self, amount: usize) -> bool {
         let has_grown = self.try_grow(amount, 0);
         if !has_grown {
@@ -265,30 +267,35 @@ impl ResourcePermit {
         has_grown
     }
 
-    /// Enlarges the share if it could still grow by `spare` afterwards. Reports nothing.
+    /// Grows the permit, provided that it could grow by another `spare` afterwards. A failure is
+    /// not reported.
     pub fn try_grow(&mut self, amount: usize, spare: usize) -> bool {
-        let (address, credential) = (self.address.as_ref(), self.credential.as_ref());
+        let address = self.address.as_ref();
+        let credential = self.credential.as_ref();
         let needed = amount.saturating_add(spare);
-        let mut taken = self.of.lock();
+        let mut usage = self.of.lock();
         let fits_all = || {
-            let own = credential.map(|name| taken.by_credential.of(name).saturating_add(needed));
+            let own =
+                credential.map(|name| usage.by_credential.used_by(name).saturating_add(needed));
             let fits = |used: usize, max: usize| {
                 let excess = used.saturating_add(needed).saturating_sub(max);
                 // Only credentials get the reserve, because an attacker can have many addresses.
                 excess <= own.map_or(0, |own| max.saturating_sub(own) / RESERVE_DIVISOR)
             };
             own.is_none_or(|own| own <= self.of.credential_max)
-                && fits(taken.all, self.of.max)
-                && address.is_none_or(|at| fits(taken.by_address.of(at), self.of.address_max))
+                && fits(usage.all, self.of.max)
+                && address.is_none_or(|address| {
+                    fits(usage.by_address.used_by(address), self.of.address_max)
+                })
         };
-        // Usually all clients together are below every limit, which needs no lookups.
+        // Fast path: total usage is usually below every limit, so no per-client lookup is needed.
         let client_max = self.of.address_max.min(self.of.credential_max);
-        let total = taken.all.saturating_add(needed);
+        let total = usage.all.saturating_add(needed);
         let has_room = total <= self.of.max.min(client_max) || fits_all();
         if has_room {
-            taken.all += amount;
-            taken.by_address.add(address, amount);
-            taken.by_credential.add(credential, amount);
+            usage.all += amount;
+            usage.by_address.add(address, amount);
+            usage.by_credential.add(credential, amount);
             self.amount += amount;
         }
         has_room
@@ -303,25 +310,25 @@ impl ResourcePermit {
         }
     }
 
-    /// Charges the share to this credential from now on. If that exceeds the limit per credential,
-    /// reports it and returns false instead.
+    /// Transfers the permit to this credential. If that would exceed the per-credential limit,
+    /// reports the credential as throttled and returns false.
     pub(crate) fn assign(&mut self, name: &Arc<str>) -> bool {
         let old = self.credential.as_ref();
         if old == Some(name) {
             return true;
         }
-        let mut taken = self.of.lock();
-        if taken.by_credential.of(name) + self.amount > self.of.credential_max {
+        let mut usage = self.of.lock();
+        if usage.by_credential.used_by(name) + self.amount > self.of.credential_max {
             self.of.report(name);
             return false;
         }
-        taken.by_credential.subtract(old, self.amount);
-        taken.by_credential.add(Some(name), self.amount);
+        usage.by_credential.subtract(old, self.amount);
+        usage.by_credential.add(Some(name), self.amount);
         self.credential = Some(Arc::clone(name));
         true
     }
 
-    /// Sets the size of the share. Returns false if it cannot [`grow`](Share::grow) so far.
+    /// Resizes the permit. Returns false if it cannot [`grow`](Self::grow) to `amount`.
     pub(crate) fn set(&mut self, amount: usize) -> bool {
         if amount < self.amount {
             self.shrink(self.amount - amount);
@@ -329,17 +336,18 @@ impl ResourcePermit {
         amount == self.amount || self.grow(amount - self.amount)
     }
 
-    /// Releases a part of the share.
+    /// Releases part of the permit.
     pub fn shrink(&mut self, amount: usize) {
         if amount == 0 {
             return;
         }
-        let (address, credential) = (self.address.as_ref(), self.credential.as_ref());
-        let mut taken = self.of.lock();
+        let address = self.address.as_ref();
+        let credential = self.credential.as_ref();
+        let mut usage = self.of.lock();
         self.amount -= amount;
-        taken.all -= amount;
-        taken.by_address.subtract(address, amount);
-        taken.by_credential.subtract(credential, amount);
+        usage.all -= amount;
+        usage.by_address.subtract(address, amount);
+        usage.by_credential.subtract(credential, amount);
     }
 }
 
@@ -354,59 +362,60 @@ mod tests {
     use super::*;
 
     fn client(address: &str) -> Option<ClientAddress> {
-        Some(ClientAddress::at(address.parse().unwrap()))
+        Some(ClientAddress::new(address.parse().unwrap()))
     }
 
     #[test]
     fn one_client_cannot_use_everything() {
-        let shares = ResourcePool::new(10, 5, 10, None);
-        let mut greedy = shares.share(client("10.0.0.1"));
+        let pool = ResourcePool::new(10, 5, 10, None);
+        let mut greedy = pool.share(client("10.0.0.1"));
         assert!(greedy.grow(3) && greedy.grow(2));
         assert!(
-            !shares.share(client("::ffff:10.0.0.1")).grow(1),
+            !pool.share(client("::ffff:10.0.0.1")).grow(1),
             "the same address"
         );
-        let mut other = shares.share(client("10.0.0.2"));
+        let mut other = pool.share(client("10.0.0.2"));
         assert!(other.grow(5));
-        assert!(!shares.share(client("10.0.0.3")).grow(1), "nothing is left");
+        assert!(!pool.share(client("10.0.0.3")).grow(1), "nothing is left");
         drop(greedy);
-        assert_eq!(shares.taken(), 5);
-        assert!(shares.share(None).grow(5));
+        assert_eq!(pool.taken(), 5);
+        assert!(pool.share(None).grow(5));
         drop(other);
-        assert_eq!(shares.taken(), 0);
-        assert!(shares.lock().by_address.0.is_empty());
+        assert_eq!(pool.taken(), 0);
+        assert!(pool.lock().by_address.0.is_empty());
     }
 
     #[test]
     fn one_credential_gets_the_whole_limit_and_others_get_the_reserve() {
-        // The total limit, and then the limit of a shared address.
+        // First the total limit is the bottleneck, then the limit of the shared address.
         for (max, address_max) in [(100, 1_000), (1_000, 100)] {
             let throttled_clients = ThrottledClients::default();
-            let shares = ResourcePool::new(
+            let pool = ResourcePool::new(
                 max,
                 address_max,
                 max,
                 Some((throttled_clients.clone(), "bytes")),
             );
             let held = ["a", "b", "c"].map(|name| {
-                let mut share = shares.share_at(client("10.0.0.1"), Some(&name.into()));
+                let mut share = pool.permit_for(client("10.0.0.1"), Some(&name.into()));
                 while share.grow(1) {}
                 share
             });
             assert_eq!(held.each_ref().map(ResourcePermit::amount), [100, 20, 4]);
-            assert!(!shares.share(client("10.0.0.1")).grow(1));
+            assert!(!pool.share(client("10.0.0.1")).grow(1));
             assert_eq!(throttled_clients.recent()[0].client, "a");
             drop(held);
-            assert!(shares.lock().by_credential.0.is_empty());
+            assert!(pool.lock().by_credential.0.is_empty());
         }
     }
 
     #[test]
     fn the_limit_of_a_credential_covers_all_its_addresses() {
-        let (shares, name) = (ResourcePool::new(10, 10, 3, None), Arc::<str>::from("a"));
-        let mut first = shares.share_at(client("10.0.0.1"), Some(&name));
+        let pool = ResourcePool::new(10, 10, 3, None);
+        let name = Arc::<str>::from("a");
+        let mut first = pool.permit_for(client("10.0.0.1"), Some(&name));
         assert!(first.grow(3) && !first.grow(1));
-        let mut second = shares.share(client("10.0.0.2"));
+        let mut second = pool.share(client("10.0.0.2"));
         assert!(second.grow(1) && !second.assign(&name));
         first.shrink(1);
         assert!(second.assign(&name) && !first.grow(1));
@@ -414,7 +423,7 @@ mod tests {
 
     #[test]
     fn the_largest_limit_does_not_overflow() {
-        let full = ResourcePool::new(usize::MAX, part(usize::MAX, 100), 0, None);
+        let full = ResourcePool::new(usize::MAX, percent_of(usize::MAX, 100), 0, None);
         assert!(full.share(client("10.0.0.1")).grow(usize::MAX));
     }
 

@@ -19,21 +19,21 @@ use std::time::{Duration, Instant};
 use quorate_protocol::{FairQueue, Flow};
 use tokio::task::yield_now;
 
-/// No task begins after the tasks have run for this time in a slice.
+/// No further task is started once tasks have run for this long in the current slice.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// A request is late if its task has waited this long.
 const WAIT_TARGET: Duration = Duration::from_millis(20);
-/// The queue begins to shed if it has not been empty for this long. A shorter burst only waits.
+/// Shedding starts when the queue has been non-empty for this long. Shorter bursts are only queued.
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
-/// The queue stops shedding if this was not needed for so long.
+/// Shedding stops when no request has been shed for this long.
 const RECOVERY: Duration = Duration::from_secs(1);
-/// The queue sheds only while it has more tasks than this. A few tasks only wait.
+/// Requests are shed only while more than this many tasks are queued.
 const TASKS_WITHOUT_SHEDDING: usize = 64;
-/// A queue that sheds takes its newest tasks while fewer [`InFlightGuard`] guards exist. Most
-/// requests have two. So rejections get only the time that is left, and served requests have hardly
-/// waited.
+/// While shedding, the queue serves its newest tasks first if fewer than this many
+/// [`InFlightGuard`]s exist (most requests hold two). Rejections thus use only spare time, and the
+/// requests that are served have barely waited.
 const IN_FLIGHT_MIN: usize = 128;
-/// One turn in this many goes to the oldest task in any case, so that each request gets a response.
+/// One in this many turns always goes to the oldest task, so that every request gets a response.
 const OLDEST_EVERY: u64 = 4;
 /// A flow is shed only after this many late requests, so that its share is known.
 const LATE_REQUESTS_MIN: usize = 8;
@@ -43,8 +43,8 @@ thread_local! {
     static CURRENT: RefCell<Option<Arc<Task>>> = const { RefCell::new(None) };
 }
 
-/// The tasks that share a queue. Each flow has a second queue for the requests that have begun, so
-/// that these do not wait behind its new requests.
+/// The key of a fair queue. Each flow has a separate queue for requests in flight, so that they do
+/// not wait behind its new requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SchedulingClass {
     flow: Flow,
@@ -60,7 +60,7 @@ struct QueueState {
     waiting: FairQueue<SchedulingClass, Waiter>,
     /// The time that tasks have run in this slice.
     used: Duration,
-    /// Since when tasks wait. [`RunQueue::dispatch`] runs while this is set.
+    /// When the queue became non-empty. [`RunQueue::dispatch`] runs while this is set.
     waiting_since: Option<Instant>,
     /// The number of [`InFlightGuard`] guards.
     begun: usize,
@@ -86,8 +86,8 @@ struct LateRequestCounts {
 }
 
 impl LateRequestCounts {
-    /// Counts a request. Returns whether its flow has at least the mean number. The connections of
-    /// a proxy carry several flows, so a modest flow may be late, too.
+    /// Counts a late request. Returns whether its flow has at least the mean count. A proxy's
+    /// connections carry several flows, so a light flow may also have late requests.
     fn count(&mut self, now: Instant, flow: Flow) -> bool {
         if self.halved_at.is_none_or(|at| now - at > RECOVERY) {
             self.halved_at = Some(now);
@@ -96,7 +96,8 @@ impl LateRequestCounts {
             self.total = self.by_flow.values().sum();
         }
         let count = self.by_flow.entry(flow).or_default();
-        (*count, self.total) = (*count + 1, self.total + 1);
+        *count += 1;
+        self.total += 1;
         *count >= LATE_REQUESTS_MIN && *count * self.by_flow.len() >= self.total
     }
 }
@@ -108,10 +109,10 @@ struct Task {
 
 #[derive(Clone, Copy)]
 enum TaskState {
-    /// The task has waited this long for its latest turn.
+    /// The task is running, or last ran, after this queueing delay.
     Running(Duration),
     Queued,
-    /// The task may run, after it has waited this long.
+    /// The task has been granted a turn, after this queueing delay.
     Granted(Duration),
 }
 
@@ -127,7 +128,7 @@ struct ConnectionState {
     flow: Flow,
     /// The number of its [`InFlightGuard`] guards.
     begun: usize,
-    /// The time that its tasks have run for begun requests since [`take_time`].
+    /// The time that its tasks have spent on admitted requests since the last [`take_time`].
     ran: Duration,
 }
 
@@ -158,8 +159,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RunQueue {
-    /// Puts the future of a connection under this queue. It belongs to `flow` until its first
-    /// request.
+    /// Wraps a connection's future so that this queue schedules it. The connection belongs to
+    /// `flow` until its first request.
     pub(crate) fn schedule<F>(self: &Arc<Self>, flow: Flow, future: F) -> ScheduledFuture<F> {
         let connection = ConnectionRunState {
             queue: Arc::clone(self),
@@ -199,7 +200,8 @@ impl RunQueue {
     }
 }
 
-/// Goes to the end of tokio's queue. Unlike `yield_now`, it does not wait for a poll of sockets.
+/// Moves the task to the back of tokio's run queue. Unlike `yield_now`, this does not wait for the
+/// I/O driver to be polled.
 async fn run_after_ready_tasks() {
     let mut has_waited = false;
     poll_fn(|cx| {
@@ -217,7 +219,8 @@ impl QueueState {
         self.sheds_until.is_some_and(|until| now < until)
     }
 
-    /// Takes the task of a class that runs next.
+    /// Dequeues the next task of a class: normally the oldest, but mostly the newest while
+    /// shedding.
     fn pop(&mut self, now: Instant, class: SchedulingClass) -> Option<Waiter> {
         if !class.has_begun && self.is_shedding(now) && self.begun < IN_FLIGHT_MIN {
             self.turns += 1;
@@ -229,7 +232,7 @@ impl QueueState {
     }
 
     /// Counts a late request, and decides whether it is shed.
-    fn sheds_late(&mut self, now: Instant, flow: Flow) -> bool {
+    fn should_shed_late_request(&mut self, now: Instant, flow: Flow) -> bool {
         let is_busiest = self.late.count(now, flow);
         let is_standing = self
             .waiting_since
@@ -244,8 +247,8 @@ impl QueueState {
 }
 
 impl Task {
-    /// Whether the task may run now. If not, it is woken when it may.
-    fn takes_turn(self: &Arc<Self>, class: SchedulingClass, waker: &Waker) -> bool {
+    /// Returns whether the task may run now. If not, queues it to be woken on its turn.
+    fn try_take_turn(self: &Arc<Self>, class: SchedulingClass, waker: &Waker) -> bool {
         let mut turn = lock(&self.turn);
         match *turn {
             TaskState::Queued => return false,
@@ -259,7 +262,9 @@ impl Task {
         if queue.used < TIME_SLICE && queue.waiting.is_empty() {
             return true;
         }
-        let (task, waker, since) = (Arc::clone(self), waker.clone(), Instant::now());
+        let task = Arc::clone(self);
+        let waker = waker.clone();
+        let since = Instant::now();
         queue.waiting.push(class, Waiter { task, waker, since });
         *turn = TaskState::Queued;
         let needs_dispatch = queue.waiting_since.is_none();
@@ -272,7 +277,8 @@ impl Task {
     }
 }
 
-/// A future that runs only in its turns. It must be the whole future of a task.
+/// A future that is polled only when the run queue grants it a turn. It must be the top-level
+/// future of its task.
 pub(crate) struct ScheduledFuture<F> {
     /// `None` outside of a frontend.
     task: Option<Arc<Task>>,
@@ -288,7 +294,7 @@ impl<F: Future> Future for ScheduledFuture<F> {
             return future.as_mut().poll(cx);
         };
         let class = task.connection.class();
-        if !task.takes_turn(class, cx.waker()) {
+        if !task.try_take_turn(class, cx.waker()) {
             return Poll::Pending;
         }
         let began = Instant::now();
@@ -296,18 +302,18 @@ impl<F: Future> Future for ScheduledFuture<F> {
             let _current = CurrentTaskGuard::enter(task);
             future.as_mut().poll(cx)
         };
-        let took = began.elapsed();
+        let elapsed = began.elapsed();
         if class.has_begun {
-            lock(&task.connection.state).ran += took;
+            lock(&task.connection.state).ran += elapsed;
         }
         let mut queue = lock(&task.connection.queue.0);
-        queue.used += took;
-        queue.waiting.charge(class, took);
+        queue.used += elapsed;
+        queue.waiting.charge(class, elapsed);
         polled
     }
 }
 
-/// Sets [`CURRENT`] until it is dropped, also by a panic.
+/// Sets [`CURRENT`], and clears it on drop, including during a panic.
 struct CurrentTaskGuard;
 
 impl CurrentTaskGuard {
@@ -323,13 +329,13 @@ impl Drop for CurrentTaskGuard {
     }
 }
 
-fn current() -> Option<Arc<Task>> {
+fn current_task() -> Option<Arc<Task>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
-/// Makes the future of a new task belong to the connection of the current task.
+/// Wraps a new task's future so that it is scheduled as part of the current task's connection.
 pub(crate) fn inherit<F>(future: F) -> ScheduledFuture<F> {
-    match current() {
+    match current_task() {
         Some(parent) => Arc::clone(&parent.connection).schedule(future),
         None => ScheduledFuture {
             task: None,
@@ -339,21 +345,23 @@ pub(crate) fn inherit<F>(future: F) -> ScheduledFuture<F> {
 }
 
 /// Whether the request that the current task has just read must be shed.
-pub(crate) fn sheds(flow: Flow) -> bool {
-    current().is_some_and(|task| {
+pub(crate) fn should_shed(flow: Flow) -> bool {
+    current_task().is_some_and(|task| {
         lock(&task.connection.state).flow = flow;
         let is_late =
             matches!(*lock(&task.turn), TaskState::Running(waited) if waited > WAIT_TARGET);
-        is_late && lock(&task.connection.queue.0).sheds_late(Instant::now(), flow)
+        is_late && lock(&task.connection.queue.0).should_shed_late_request(Instant::now(), flow)
     })
 }
 
-/// Marks the current connection as working on a request of this flow, until the result is dropped.
+/// Marks the current connection as having a request of this flow in flight, until the guard is
+/// dropped.
 pub(crate) fn begin(flow: Flow) -> InFlightGuard {
-    let connection = current().map(|task| Arc::clone(&task.connection));
+    let connection = current_task().map(|task| Arc::clone(&task.connection));
     InFlightGuard(connection.inspect(|connection| {
         let mut state = lock(&connection.state);
-        (state.flow, state.begun) = (flow, state.begun + 1);
+        state.flow = flow;
+        state.begun += 1;
         lock(&connection.queue.0).begun += 1;
     }))
 }
@@ -373,8 +381,9 @@ impl Drop for InFlightGuard {
 /// The time that the current connection has spent on responses since the last call. Rejections do
 /// not count, because shedding would otherwise make the client's other requests look expensive.
 pub(crate) fn take_time() -> Duration {
-    let take = |task: Arc<Task>| std::mem::take(&mut lock(&task.connection.state).ran);
-    current().map_or(Duration::ZERO, take)
+    current_task().map_or(Duration::ZERO, |task| {
+        std::mem::take(&mut lock(&task.connection.state).ran)
+    })
 }
 
 #[cfg(test)]
@@ -383,7 +392,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts 300 tasks of one flow. Each takes more than a slice, and then counts itself.
+    /// Starts 300 tasks of one flow. Each spins for a full slice, and then increments the returned
+    /// counter.
     fn start_heavy_tasks(queue: &Arc<RunQueue>) -> Arc<AtomicUsize> {
         let done = Arc::new(AtomicUsize::new(0));
         for _ in 0..300 {
@@ -406,9 +416,9 @@ mod tests {
             async move { done.load(Relaxed) }
         };
         let light = tokio::spawn(queue.schedule(Flow::of("light", false), count()));
-        let of_node = tokio::spawn(count());
+        let unscheduled = tokio::spawn(count());
         let behind = tokio::spawn(queue.schedule(Flow::of("heavy", false), count()));
-        assert!(of_node.await.unwrap() < 10);
+        assert!(unscheduled.await.unwrap() < 10);
         assert!(light.await.unwrap() < 10);
         assert_eq!(behind.await.unwrap(), 300);
     }
@@ -418,7 +428,8 @@ mod tests {
         let queue = Arc::<RunQueue>::default();
         lock(&queue.0).used = TIME_SLICE;
         let spawn = || tokio::spawn(queue.schedule(Flow::default(), async {}));
-        let (aborted, next) = (spawn(), spawn());
+        let aborted = spawn();
+        let next = spawn();
         while lock(&queue.0).waiting.is_empty() {
             run_after_ready_tasks().await;
         }
@@ -428,7 +439,8 @@ mod tests {
 
     #[test]
     fn a_standing_queue_sheds_only_its_busiest_flows() {
-        let (queue, since) = (Arc::<RunQueue>::default(), Instant::now());
+        let queue = Arc::<RunQueue>::default();
+        let since = Instant::now();
         let [greedy, modest] = ["greedy", "modest"].map(|name| Flow::of(name, false));
         let task = queue.schedule(greedy, ()).task.unwrap();
         let class = task.connection.class();
@@ -437,24 +449,32 @@ mod tests {
             ..QueueState::default()
         };
         let add_task = |state: &mut QueueState| {
-            let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
+            let task = Arc::clone(&task);
+            let waker = Waker::noop().clone();
             state.waiting.push(class, Waiter { task, waker, since });
         };
         (0..TASKS_WITHOUT_SHEDDING).for_each(|_| add_task(&mut state));
         let later = since + 2 * BURST_TIME_MAX;
         assert!(
-            (0..20).all(|_| !state.sheds_late(later, greedy)),
+            (0..20).all(|_| !state.should_shed_late_request(later, greedy)),
             "a few clients"
         );
         add_task(&mut state);
-        assert!(!state.sheds_late(since + BURST_TIME_MAX, greedy), "a burst");
-        assert!((0..10).all(|_| state.sheds_late(later, greedy)));
-        assert!((0..10).all(|_| !state.sheds_late(later, modest)));
-        let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
+        assert!(
+            !state.should_shed_late_request(since + BURST_TIME_MAX, greedy),
+            "a burst"
+        );
+        assert!((0..10).all(|_| state.should_shed_late_request(later, greedy)));
+        assert!((0..10).all(|_| !state.should_shed_late_request(later, modest)));
+        let task = Arc::clone(&task);
+        let waker = Waker::noop().clone();
         let since = later;
         state.waiting.push(class, Waiter { task, waker, since });
         assert_eq!(state.pop(later, class).unwrap().since, later, "the newest");
         state.waiting_since = Some(later + RECOVERY);
-        assert!(!state.sheds_late(later + RECOVERY, greedy), "a new burst");
+        assert!(
+            !state.should_shed_late_request(later + RECOVERY, greedy),
+            "a new burst"
+        );
     }
 }

@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// The protocols that a client can choose, the preferred one first.
+/// The ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [HTTP_2, b"http/1.1"];
 const HTTP_2: &[u8] = b"h2";
 
-/// A certificate and its key, in files. Connections use TLS 1.3.
+/// A TLS 1.3 server configuration, whose certificate and key are loaded from files.
 pub struct ServerTls {
     certificate: PathBuf,
     key: PathBuf,
@@ -42,9 +42,12 @@ impl ServerTls {
     /// Reads a certificate chain and its private key, both PEM.
     ///
     /// # Errors
-    /// A sentence that names the file.
+    /// A message that names the unusable file.
     pub fn load(certificate: &Path, key: &Path) -> Result<ServerTls, String> {
-        let current = Arc::new(CurrentCertificate(RwLock::new(read(certificate, key)?)));
+        let current = Arc::new(CurrentCertificate(RwLock::new(load_certified_key(
+            certificate,
+            key,
+        )?)));
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| error.to_string())?
@@ -59,13 +62,13 @@ impl ServerTls {
         })
     }
 
-    /// Reads the files again, and uses their certificate for new connections. Returns whether it is
-    /// another one.
+    /// Reloads the files, and uses their certificate for new connections. Returns whether the
+    /// certificate has changed.
     ///
     /// # Errors
-    /// As [`ServerTls::load`]. The previous certificate stays in use.
+    /// See [`ServerTls::load`]. The previous certificate remains in use.
     pub fn reload(&self) -> Result<bool, String> {
-        let new = read(&self.certificate, &self.key)?;
+        let new = load_certified_key(&self.certificate, &self.key)?;
         let mut current = self
             .current
             .0
@@ -76,7 +79,7 @@ impl ServerTls {
         Ok(is_new)
     }
 
-    /// Does the handshake with a client.
+    /// Performs the TLS handshake with a client.
     pub(crate) async fn accept<S>(&self, stream: S) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -90,24 +93,26 @@ pub(crate) fn is_http2<S>(stream: &TlsStream<S>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP_2)
 }
 
-fn read(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
-    let unusable = |path: &Path, why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+fn load_certified_key(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
+    let file_error =
+        |path: &Path, reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(certificate)
-        .map_err(|error| unusable(certificate, &error))?
+        .map_err(|error| file_error(certificate, &error))?
         .collect();
-    let chain = chain.map_err(|error| unusable(certificate, &error))?;
+    let chain = chain.map_err(|error| file_error(certificate, &error))?;
     if chain.is_empty() {
-        return Err(unusable(certificate, &"no PEM certificate found"));
+        return Err(file_error(certificate, &"no PEM certificate found"));
     }
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, &error))?;
-    let signing = ring::sign::any_supported_type(&secret).map_err(|error| unusable(key, &error))?;
+    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error(key, &error))?;
+    let signing =
+        ring::sign::any_supported_type(&secret).map_err(|error| file_error(key, &error))?;
     let certified = CertifiedKey::new(chain, signing);
     certified.keys_match().map_err(|error| {
-        let why = format!(
+        let reason = format!(
             "private key does not match certificate {}: {error}",
             certificate.display()
         );
-        unusable(key, &why)
+        file_error(key, &reason)
     })?;
     Ok(Arc::new(certified))
 }

@@ -44,7 +44,8 @@ async fn without_a_valid_token_only_health_checks_are_served() {
     let token = http.store.token("shop", grant(&[Role::Write], None));
     http.store.revoke("shop");
     let expired = http.store.expired_token(grant(&[Role::Write], None));
-    let (revoked, expired) = (format!("Bearer {token}"), format!("Bearer {expired}"));
+    let revoked = format!("Bearer {token}");
+    let expired = format!("Bearer {expired}");
     for authorization in [
         None,
         Some("Bearer x"),
@@ -308,10 +309,8 @@ async fn administrators_and_clients_can_have_separate_addresses() {
         };
         TestGateway::with_rules(Limits::default(), rules)
     };
-    let (clients, administrators) = (
-        serving(RouteScope::Clients),
-        serving(RouteScope::Administrators),
-    );
+    let clients = serving(RouteScope::Clients);
+    let administrators = serving(RouteScope::Administrators);
     for path in [
         "/metrics",
         "/v1/cluster",

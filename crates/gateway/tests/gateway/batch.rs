@@ -30,8 +30,12 @@ async fn results(http: &TestGateway, ops: Json) -> Vec<Json> {
 }
 
 fn statuses(results: &Json) -> Vec<Json> {
-    let results = results.as_array().unwrap().iter();
-    results.map(|result| result["status"].clone()).collect()
+    results
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|result| result["status"].clone())
+        .collect()
 }
 
 #[tokio::test]
@@ -148,7 +152,8 @@ async fn operations_have_contexts_conditions_and_options() {
     );
 
     // The dot in a result and the tag of a response stand for the same value.
-    let (dot, tag) = (&get[0]["siblings"][0]["dot"], "\"00000001:2\"");
+    let dot = &get[0]["siblings"][0]["dot"];
+    let tag = "\"00000001:2\"";
     for (condition, status) in [(dot, 412), (&json!(tag), 204)] {
         let delete = json!([{"op": "delete", "bucket": "b", "key": "k", "if_match": condition}]);
         assert_eq!(results(&http, delete).await[0]["status"], status);
@@ -270,7 +275,8 @@ async fn a_malformed_batch_is_rejected_before_anything_is_done() {
             .await
     };
     let none = ("x-none", "");
-    let (condition, session) = (("if-match", "*"), ("quorate-session", "new"));
+    let condition = ("if-match", "*");
+    let session = ("quorate-session", "new");
     let plain = ("content-type", "text/plain");
     for (method, path, header, status, slug) in [
         ("GET", BATCH, none, 405, "method-not-allowed"),

@@ -56,12 +56,12 @@ impl BlockingStore {
 
 fn puts(count: usize) -> Json {
     let put = |key: usize| json!({"op": "put", "bucket": "b", "key": key.to_string(), "value": ""});
-    json!({"ops": Vec::from_iter((0..count).map(put))})
+    json!({"ops": (0..count).map(put).collect::<Vec<_>>()})
 }
 
 fn gets(count: usize) -> Json {
     let get = |key: usize| json!({"op": "get", "bucket": "b", "key": key.to_string()});
-    json!({"ops": Vec::from_iter((0..count).map(get))})
+    json!({"ops": (0..count).map(get).collect::<Vec<_>>()})
 }
 
 async fn send(router: Router, query: &str, batch: Json) -> BodyDataStream {
@@ -87,8 +87,9 @@ async fn execute(router: Router, query: &str, batch: Json) -> Json {
 /// Each status with the number of neighbouring results that have it.
 fn statuses(response: &Json) -> Vec<(u64, usize)> {
     let results = response["results"].as_array().unwrap();
-    let runs = results.chunk_by(|one, next| one["status"] == next["status"]);
-    let runs = runs.map(|run| (run[0]["status"].as_u64().unwrap(), run.len()));
+    let runs = results
+        .chunk_by(|one, next| one["status"] == next["status"])
+        .map(|run| (run[0]["status"].as_u64().unwrap(), run.len()));
     runs.collect()
 }
 

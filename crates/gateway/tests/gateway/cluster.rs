@@ -92,8 +92,8 @@ async fn a_repair_covers_one_partition_or_all() {
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), "application/x-ndjson");
     let text = String::from_utf8(reply.body.to_vec()).expect("text");
-    let lines = text.lines();
-    let lines: Vec<serde_json::Value> = lines
+    let lines: Vec<serde_json::Value> = text
+        .lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
         .collect();
     assert_eq!(lines.len(), 8);

@@ -91,7 +91,8 @@ async fn text_is_compressed_if_the_client_accepts_it() {
 #[tokio::test]
 async fn only_what_is_worth_it_is_compressed() {
     let http = with_large_values();
-    let (large, small) = ("x".repeat(20_000), "x".repeat(10_000));
+    let large = "x".repeat(20_000);
+    let small = "x".repeat(10_000);
     for (content_type, value, is_compressed) in [
         ("text/plain", &large, true),
         ("Application/JSON; charset=utf-8", &large, true),
@@ -195,10 +196,8 @@ async fn a_compression_bomb_is_rejected_after_a_few_bytes() {
             .header("expect", "100-continue")
             .body(Body::from_stream(bomb));
         http.send(request.unwrap()).await.problem(413, "too-large");
-        let (taken, limit) = (
-            taken.load(Ordering::Relaxed),
-            Limits::default().value_bytes_max,
-        );
+        let taken = taken.load(Ordering::Relaxed);
+        let limit = Limits::default().value_bytes_max;
         assert!(
             taken <= limit / MEGABYTE + 2,
             "{coding}: decompressed {taken} MB"
@@ -291,8 +290,11 @@ async fn a_compressed_stream_does_not_hold_lines_back() {
         };
         let mut lines = BufReader::new(decoder).lines();
         for i in 0..100 {
-            let line = tokio::time::timeout(Duration::from_secs(20), lines.next_line()).await;
-            let line = line.expect("the line is held back").unwrap().unwrap();
+            let line = tokio::time::timeout(Duration::from_secs(20), lines.next_line())
+                .await
+                .expect("the line is held back")
+                .unwrap()
+                .unwrap();
             assert_eq!(line, format!("{{\"key\":\"key-{i:02}\"}}"));
         }
     }

@@ -491,7 +491,8 @@ async fn a_client_that_does_not_read_its_response_is_disconnected() {
 async fn an_http2_client_that_holds_back_responses_is_disconnected() {
     let dir = tempfile::tempdir().unwrap();
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let (certificate, key) = (dir.path().join("c.pem"), dir.path().join("c.key"));
+    let certificate = dir.path().join("c.pem");
+    let key = dir.path().join("c.key");
     std::fs::write(&certificate, made.cert.pem()).unwrap();
     std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
     let limits = Limits {
@@ -522,8 +523,9 @@ async fn an_http2_client_that_holds_back_responses_is_disconnected() {
         .await
         .unwrap();
     tokio::spawn(connection);
-    let request = hyper::Request::get("https://localhost/v1/buckets/b/keys/k");
-    let request = request.body(axum::body::Body::empty()).unwrap();
+    let request = hyper::Request::get("https://localhost/v1/buckets/b/keys/k")
+        .body(axum::body::Body::empty())
+        .unwrap();
     let response = sender.send_request(request).await.unwrap();
     assert_eq!(response.status(), 200);
     until(&server, |traffic| traffic.timed_out() == 1).await;
@@ -579,8 +581,9 @@ async fn uploads_below_the_minimum_rate_are_rejected() {
         }
     };
     let all = async { tokio::join!(trickle(), trickle(), trickle()) };
-    let responses = tokio::time::timeout(TIMEOUT, all).await;
-    let responses = responses.expect("the slow uploads were not rejected");
+    let responses = tokio::time::timeout(TIMEOUT, all)
+        .await
+        .expect("the slow uploads were not rejected");
     for response in [responses.0, responses.1, responses.2] {
         assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
     }

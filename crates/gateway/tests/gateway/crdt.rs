@@ -201,8 +201,10 @@ async fn a_get_on_the_route_of_another_kind_is_rejected() {
         .says("/v1/buckets/hits/keys/KEY")
         .problem(422, "invalid-argument");
     http.store.script(five(None));
-    let crdt = http.get("/v1/buckets/hits/keys/home").await;
-    let crdt = crdt.problem(422, "invalid-argument");
+    let crdt = http
+        .get("/v1/buckets/hits/keys/home")
+        .await
+        .problem(422, "invalid-argument");
     let detail = crdt["detail"].as_str().unwrap();
     assert!(detail.contains("has kind counter"), "{detail}");
     assert!(detail.contains("/v1/buckets/hits/crdt/KEY"), "{detail}");

@@ -150,10 +150,10 @@ impl InputMatrix {
         known.extend(
             OTHER_HEADERS.map(|name| ((InputLocation::Header, name.to_owned()), Json::Null)),
         );
-        let inputs = known.into_iter();
-        let inputs =
-            inputs.map(|((at, name), schema)| Input::new(at, &name, sample(&name, &schema)));
-        let inputs: Vec<Input> = inputs.collect();
+        let inputs: Vec<Input> = known
+            .into_iter()
+            .map(|((at, name), schema)| Input::new(at, &name, sample(&name, &schema)))
+            .collect();
         assert!(cases.len() > 40 && inputs.len() > 100);
         InputMatrix { cases, inputs }
     }
@@ -186,8 +186,11 @@ fn members(document: &Json, schema: &Json) -> Vec<(String, Json)> {
 }
 
 fn inputs_of(place: InputLocation, object: &Json) -> Vec<Input> {
-    let members = object.as_object().unwrap().iter();
-    let inputs = members.map(|(name, value)| Input::new(place, name, value.clone()));
+    let inputs = object
+        .as_object()
+        .unwrap()
+        .iter()
+        .map(|(name, value)| Input::new(place, name, value.clone()));
     inputs.collect()
 }
 
@@ -272,9 +275,10 @@ impl Case {
             let all = self.needs.iter().chain(extra.iter().copied());
             all.filter(move |input| input.place == place)
         };
-        let query =
-            at(InputLocation::Query).map(|input| format!("{}={}", input.name, input.text()));
-        let query = Vec::from_iter(query).join("&");
+        let query = at(InputLocation::Query)
+            .map(|input| format!("{}={}", input.name, input.text()))
+            .collect::<Vec<_>>()
+            .join("&");
         let mut request = HttpRequest::builder()
             .method(&*self.method)
             .uri(format!("{}?{query}", self.path))
@@ -356,8 +360,12 @@ impl Case {
     }
 
     fn name(&self, inputs: &[&Input]) -> String {
-        let all = self.needs.iter().chain(inputs.iter().copied());
-        let all: Vec<String> = all.map(|i| format!("{}={}", i.name, i.value)).collect();
+        let all: Vec<String> = self
+            .needs
+            .iter()
+            .chain(inputs.iter().copied())
+            .map(|i| format!("{}={}", i.name, i.value))
+            .collect();
         format!("{} {} {}", self.method, self.path, all.join(" "))
     }
 }
@@ -514,10 +522,12 @@ async fn a_watch_takes_only_a_prefix_and_the_last_id() {
 /// The tables cannot see these, because the backend would get the input and not use it.
 #[tokio::test]
 async fn an_input_that_its_operation_cannot_use_is_rejected() {
-    let (key, crdt) = ("/v1/buckets/b/keys/k", "/v1/buckets/b/crdt/k");
+    let key = "/v1/buckets/b/keys/k";
+    let crdt = "/v1/buckets/b/crdt/k";
     let context = ("quorate-context", CONTEXT);
     let batch = |op: &str| format!(r#"{{"ops": [{{"bucket": "b", "key": "k", {op}}}]}}"#);
-    let (get, delete) = (batch(r#""op": "get""#), batch(r#""op": "delete""#));
+    let get = batch(r#""op": "get""#);
+    let delete = batch(r#""op": "delete""#);
     let put = batch(r#""op": "put", "value": "v""#);
     let present = batch(r#""op": "delete", "if_match": "*", "context": "none""#);
     let empty = batch(r#""op": "delete", "if_match": """#);
@@ -576,13 +586,12 @@ async fn headers_of_browsers_and_proxies_are_accepted() {
         ("via", "1.1 first"),
         ("via", "1.1 second"),
         ("x-forwarded-for", "192.0.2.7"),
-    ];
-    let headers =
-        headers.map(|(name, value)| Input::new(InputLocation::Header, name, json!(value)));
+    ]
+    .map(|(name, value)| Input::new(InputLocation::Header, name, json!(value)));
     let date = json!("Thu, 01 Jan 1970 00:00:00 GMT");
     let since = Input::new(InputLocation::Header, "if-modified-since", date);
     for case in InputMatrix::new().await.cases {
-        let mut all = Vec::from_iter(&headers);
+        let mut all: Vec<_> = headers.iter().collect();
         all.extend((case.method == "GET").then_some(&since));
         let status = case.send(&[], true).await.status;
         assert_eq!(case.send(&all, true).await.status, status, "{case:?}");

@@ -22,7 +22,8 @@ fn fenced(keys: usize) -> Response {
 
 #[tokio::test]
 async fn the_consistency_is_a_property_of_a_bucket() {
-    let (http, path) = (TestGateway::new(), "/v1/buckets/b");
+    let http = TestGateway::new();
+    let path = "/v1/buckets/b";
     let shown = http.get(path).await;
     assert_eq!(shown.is(200).json()["consistency"], "eventual");
 

@@ -107,8 +107,11 @@ async fn a_listing_with_values_has_what_gets_return() {
     http.put("/v1/buckets/b/keys/two", "2").await.is(204);
     http.put("/v1/buckets/b/keys/two", "3").await.is(204);
     let query = "values=true&reverse=true&start=a&end=z&max_bytes=4096";
-    let page = http.get(&format!("/v1/buckets/b/keys?{query}")).await;
-    let page = page.is(200).json();
+    let page = http
+        .get(&format!("/v1/buckets/b/keys?{query}"))
+        .await
+        .is(200)
+        .json();
     let (_, Request::List(list)) = http.store.last_call() else {
         panic!("no listing");
     };
@@ -123,8 +126,10 @@ async fn a_listing_with_values_has_what_gets_return() {
     let path = "/v1/buckets/b/keys?values=true";
     let lines = http.get_with(path, LINES).await;
     let text = std::str::from_utf8(&lines.is(200).body).unwrap();
-    let lines = text.lines().map(|l| serde_json::from_str(l).unwrap());
-    let lines: Vec<serde_json::Value> = lines.collect();
+    let lines: Vec<serde_json::Value> = text
+        .lines()
+        .map(|l| serde_json::from_str(l).unwrap())
+        .collect();
     assert_eq!(serde_json::Value::from(lines), page["items"]);
 
     let wrong = http.get("/v1/buckets/b/keys?values=yes").await;

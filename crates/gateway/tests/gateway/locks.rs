@@ -21,7 +21,8 @@ fn busy(retry_after_ms: u32) -> Response {
 #[tokio::test]
 async fn each_method_sends_its_operation() {
     let acquire = |name: &str, lease_ms, waits| {
-        let (id, name) = ("a".to_owned(), name.to_owned());
+        let id = "a".to_owned();
+        let name = name.to_owned();
         let client = LockClient { id, name, lease_ms };
         LockOperation::Acquire { client, waits }
     };

@@ -110,7 +110,8 @@ async fn clients_need_a_token_with_the_right_role() {
 
 /// Makes the store respond to every request that `redis-0` exists.
 async fn script_database(store: &Store, consistency: Consistency) {
-    let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
+    let bucket = "redis-0".to_owned();
+    let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
     let Response::Bucket(mut bucket) = store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
@@ -136,7 +137,8 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
 /// A frontend whose node responds to every request that `redis-0` is not created.
 async fn without_database(accepts_writes: bool) -> Frontend {
     let frontend = Frontend::start(false).await;
-    let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
+    let bucket = "redis-0".to_owned();
+    let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
     let Response::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
@@ -152,12 +154,18 @@ async fn without_database(accepts_writes: bool) -> Frontend {
 async fn the_first_write_creates_its_database_only_automatically() {
     let frontend = without_database(true).await;
     frontend.send_request("SET k v\r\nQUIT\r\n").await;
-    let calls = frontend.store.calls().into_iter();
-    let changes = calls.filter_map(|(_, sent)| match sent {
-        Request::Bucket(sent) if sent.action != BucketAction::Show => Some(sent.action),
-        _ => None,
-    });
-    assert_eq!(Vec::from_iter(changes), [BucketAction::AutoCreateDatabase]);
+    let changes = frontend
+        .store
+        .calls()
+        .into_iter()
+        .filter_map(|(_, sent)| match sent {
+            Request::Bucket(sent) if sent.action != BucketAction::Show => Some(sent.action),
+            _ => None,
+        });
+    assert_eq!(
+        changes.collect::<Vec<_>>(),
+        [BucketAction::AutoCreateDatabase]
+    );
 }
 
 #[tokio::test]
@@ -322,7 +330,8 @@ async fn a_stranger_that_reads_no_replies_can_send_little() {
     socket.set_recv_buffer_size(4_096).unwrap();
     socket.set_send_buffer_size(4_096).unwrap();
     let mut stream = socket.connect(frontend.address).await.unwrap();
-    let (lines, mut sent) = ("x\n".repeat(1 << 15), 0);
+    let lines = "x\n".repeat(1 << 15);
+    let mut sent = 0;
     let pause = Duration::from_millis(500);
     while let Ok(written) = tokio::time::timeout(pause, stream.write_all(lines.as_bytes())).await {
         written.unwrap();
@@ -341,7 +350,8 @@ async fn long_work_is_done_in_slices() {
         "CONFIG GET *a*b*c*d\r\n".repeat(900)
     );
     let commands = commands.replace("GET", &format!("GET{}", " ?*x".repeat(10)));
-    let (asking, mut iterations) = (frontend.send_request(&commands), 0);
+    let asking = frontend.send_request(&commands);
+    let mut iterations = 0;
     let counting = async {
         loop {
             tokio::task::yield_now().await;

@@ -22,8 +22,10 @@ async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (backend, rules) = (Arc::new(store.clone()), AccessRules::default());
-    let (limits, never) = (Limits::default(), std::future::pending());
+    let backend = Arc::new(store.clone());
+    let rules = AccessRules::default();
+    let limits = Limits::default();
+    let never = std::future::pending();
     tokio::spawn(serve_redis(
         listener, None, backend, limits, rules, stats, never,
     ));
@@ -76,8 +78,7 @@ async fn info_shows_only_what_the_token_allows() {
     assert!(send_request(address, "INFO").await.contains("db0:keys=3"));
     let reader = store.token("reader", grant(&[Role::Read], Some("redis-1")));
     let info = send_request(address, &format!("AUTH {reader}\r\nINFO all")).await;
-    let databases = info.lines().filter(|line| line.starts_with("db"));
-    let databases: Vec<&str> = databases.collect();
+    let databases: Vec<&str> = info.lines().filter(|line| line.starts_with("db")).collect();
     assert_eq!(databases, ["db1:keys=3,expires=nan,avg_ttl=nan"]);
     assert!(!info.contains("Commandstats"), "{info}");
     let watcher = store.token("watcher", grant(&[Role::Metrics], None));

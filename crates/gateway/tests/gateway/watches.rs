@@ -28,7 +28,8 @@ impl Backend for ConstantStore {
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,
         };
-        let (siblings, context) = (vec![value], Bytes::new());
+        let siblings = vec![value];
+        let context = Bytes::new();
         let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
         Box::pin(std::future::ready(match (request, header.session) {
             (Request::Get(_), None) => found,
@@ -51,12 +52,13 @@ async fn a_value_is_encoded_once_and_sent_in_time_slices() {
     );
     let mut bodies = Vec::new();
     for _ in 0..STREAMS {
-        let request = axum::http::Request::get("/v1/buckets/b/keys/k");
-        let request = request.header("accept", "text/event-stream");
+        let request =
+            axum::http::Request::get("/v1/buckets/b/keys/k").header("accept", "text/event-stream");
         let response = router.clone().oneshot(request.body(Body::empty()).unwrap());
         bodies.push(response.await.unwrap().into_body());
     }
-    let (mut clients, served) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    let mut clients = JoinSet::new();
+    let served = Arc::new(AtomicUsize::new(0));
     for mut body in bodies {
         let served = Arc::clone(&served);
         clients.spawn(async move {
@@ -79,7 +81,7 @@ async fn a_value_is_encoded_once_and_sent_in_time_slices() {
         }
     });
     let all = clients.join_all().await;
-    let copies = BTreeSet::from_iter(all.iter().map(|(data, _)| data.as_ptr().addr()));
+    let copies: BTreeSet<_> = all.iter().map(|(data, _)| data.as_ptr().addr()).collect();
     assert_eq!(copies.len(), 1);
     bystander.await.unwrap();
 }

@@ -164,7 +164,8 @@ impl Network {
     }
 
     pub fn cut(&mut self, a: u64, b: u64) {
-        let (a, b) = (NodeId(a), NodeId(b));
+        let a = NodeId(a);
+        let b = NodeId(b);
         self.cuts.extend([(a, b), (b, a)]);
     }
 
@@ -316,9 +317,10 @@ impl Network {
     fn check_reports(&mut self, by: NodeId) {
         let gossip = self.hosts[&by].gossip.as_ref().unwrap();
         let members: Vec<Member> = gossip.members().collect();
-        let learned_addresses = members.iter().filter(|m| !m.identity.quic.is_empty());
-        let learned_addresses =
-            learned_addresses.map(|m| (m.identity.node, m.identity.quic.clone()));
+        let learned_addresses = members
+            .iter()
+            .filter(|m| !m.identity.quic.is_empty())
+            .map(|m| (m.identity.node, m.identity.quic.clone()));
         self.hosts.get_mut(&by).unwrap().learned_addresses = learned_addresses.collect();
         for member in members.iter().filter(|m| m.state == State::Down) {
             let node = member.identity.node;

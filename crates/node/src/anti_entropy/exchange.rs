@@ -4,18 +4,17 @@
 //! This module contains the steps of one exchange. `anti_entropy` decides which replicas exchange,
 //! and when.
 //!
-//! The node that begins an exchange asks itself and the other replica the same questions. First it
-//! asks for the root hashes. While they differ, it asks for the hashes of smaller ranges. Then it
-//! merges the records of the keys that differ, in both directions.
+//! The initiator sends the same requests to its own replica and to the peer. It first compares the
+//! root hashes, then descends into the ranges whose hashes differ, and finally merges the records
+//! of the divergent keys in both directions.
 //!
-//! A replica that has lost state, or is being bootstrapped, also gets the other replica's
-//! tombstones. At the end, it *adopts* the dots (write ids) that the other replica had seen when
-//! the exchange began: it rejects delayed copies of their values from then on. This is safe because
-//! it has merged every value that was live there.
+//! A recovering or bootstrapping replica also fetches the peer's tombstones. At the end, it
+//! *adopts* the dots (write ids) that the peer had seen when the exchange began, and from then on
+//! rejects delayed copies of their values. This is safe because it has merged every value that was
+//! live on the peer.
 //!
-//! A replica that has all its data adopts no dots (rule R3). Suppose that it did, and that the
-//! other replica had lost a value without noticing. The other replica has still seen the value's
-//! dot, so this one would adopt it. Then both would reject every copy of the value.
+//! A complete replica adopts no dots (rule R3). If it did, and the peer had silently lost a value,
+//! it would adopt that value's dot, and both replicas would reject every copy of the value.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -31,7 +30,6 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::AntiEntropy;
-use crate::anti_entropy::stream::{StreamState, is_missing_many};
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
@@ -43,24 +41,24 @@ use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The most ranges in one request. For each range, the response has up to 256 hashes or 64 keys. In
-/// total, these are about 80 KB of hashes, or 1 MB of keys if all have the maximum length.
+/// The maximum number of ranges per request. The response has up to 256 hashes or 64 keys per
+/// range, which totals about 80 KB of hashes, or 1 MB of maximum-length keys.
 const BATCH_RANGES_MAX: usize = 16;
-/// The most leaves that one request reads, in slices. Its last range may exceed this. So the
-/// response comes in time, however large the vnode is.
+/// The maximum number of leaves that one request reads, measured in slices. Its last range may
+/// exceed this. The limit keeps responses within their timeout, however large the vnode is.
 const PARTS_SLICES_MAX: usize = 4;
-/// The most keys in a page of tombstones. Each side reads their records in one step.
+/// The maximum number of keys per page of tombstones. Each side reads their records in one step.
 pub(crate) const TOMBSTONES_PER_PAGE: usize = 64;
-/// The most bytes of records in one message. A single record may be larger.
+/// The maximum size of the records in one message. A single record may be larger.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
 /// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
 const DROPPED_KEYS_MAX: usize = 256;
-/// Replicas that were not equal for this long do list such keys. A purge may have failed on corrupt
-/// data, and must not stop their exchanges permanently.
+/// Replicas that have not been in sync for this long list the keys of dropped buckets anyway. A
+/// purge may have failed on corrupt data, and must not block their exchanges permanently.
 const PURGE_AWAITED_MAX: Duration = Duration::from_secs(3600);
 
-/// An exchange under way. A node has at most one for each vnode.
+/// An exchange in progress. A node has at most one per vnode.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     pub(crate) vnode: VnodeId,
@@ -69,8 +67,8 @@ pub(crate) struct Exchange {
     pub(crate) step: ExchangePhase,
     /// The response of each side in this step.
     responses: SmallMap<NodeId, MaintenanceReply>,
-    /// Whether this node adopts the dots that the other replica had seen, because the vnode
-    /// recovers or is being bootstrapped.
+    /// Whether this node adopts the dots that the peer had seen, because the vnode is recovering or
+    /// bootstrapping.
     pub(crate) adopts: bool,
     /// The dots that the other replica had seen when the exchange began, if this node adopts them,
     /// or needs them to forget residual tombstones.
@@ -79,41 +77,40 @@ pub(crate) struct Exchange {
     is_peer_intact: bool,
     pub(crate) ranges: Vec<Range>,
     pub(crate) keys: BTreeSet<(BucketId, Bytes)>,
-    /// How many of the keys that differed belong to dropped buckets.
+    /// The number of divergent keys that belong to dropped buckets.
     dropped_keys: usize,
-    /// Whether the exchange has asked for tombstones.
+    /// Whether the exchange has requested the peer's tombstones.
     tombstones_requested: bool,
-    /// Where to continue with the other replica's tombstones. `None` if there are no more.
+    /// The cursor for the next page of the peer's tombstones, or `None` after the last page.
     tombstones_from: Option<Bytes>,
     /// Tombstones of keys whose whole records must be merged first.
     pub(crate) removed: BTreeMap<(BucketId, Bytes), DotSet>,
     /// Whether this node hands over the vnode, and ignores what the other replica returns.
     pub(crate) is_final_sync: bool,
-    /// In a final sync: where to continue with the tombstones of this node, if there are more.
+    /// In a final sync, the cursor for the next page of local tombstones, if any remain.
     pub(crate) unsent_tombstones: Option<Vec<u8>>,
-    /// Whether the exchange must be repeated, because some records are not equal afterwards. This
-    /// happens if a record could not be read. It also happens if this vnode has lost state, and the
-    /// other replica rejected some of its values. Those may have been deleted since, and are
-    /// checked first (rule R3).
+    /// Whether the exchange must be repeated because it leaves some records divergent. This happens
+    /// if a record was unreadable, or if this vnode has lost state and the peer rejected some of
+    /// its values. Those may have been deleted since, and need a missing-value check first (rule
+    /// R3).
     pub(crate) must_repeat: bool,
-    /// Whether a repair on demand waits for this exchange.
+    /// Whether an on-demand repair is waiting for this exchange.
     pub(crate) demanded: bool,
-    /// Whether an overloaded node may defer it. See `routine`.
+    /// Whether an overloaded node may defer the exchange. See `routine`.
     pub(crate) is_routine: bool,
     /// The cost of the exchange so far.
     pub(crate) cost: RepairSummary,
-    /// The part of the byte budget that is reserved for the awaited response, as the time in which
-    /// the budget recovers from it.
+    /// The byte budget reserved for the pending response, expressed as its refill time.
     pub(crate) reserved: Duration,
-    /// How much this response counts for the limit of the responses that are awaited from the peer.
+    /// The pending response's share of the per-peer limit on pending responses.
     pub(crate) awaited: Duration,
-    /// Whether the exchange has brought anything that this node did not have.
+    /// Whether this node has received any new data in the exchange.
     pub(crate) learned: bool,
     /// The stream that the exchange waits for.
     pub(crate) stream: Option<StreamState>,
-    /// Whether the exchange has asked for a stream. It does so only once.
+    /// Whether the exchange has requested a stream, which it does at most once.
     pub(crate) has_tried_stream: bool,
-    /// Whether the rows of the next step are cached.
+    /// The prefetch of the rows that the next step reads.
     pub(crate) prefetch: Prefetch,
 }
 
@@ -123,17 +120,17 @@ pub(crate) enum ExchangePhase {
     Root,
     /// Both replicas send the hashes or the keys in these ranges.
     Parts(Vec<Range>),
-    /// The exchange waits for the byte budget before it sends records. No request is under way.
+    /// Waiting for the byte budget before sending records. No request is in flight.
     AwaitsBudget,
-    /// The exchange waits for the disk before its next step. No request is under way.
+    /// Waiting for a disk prefetch before the next step. No request is in flight.
     Prefetch,
     /// The other replica merges these records into its own, and returns the results.
     Reconcile(Vec<KeyRecord>),
-    /// This replica merges the results. For each key: the record that was sent, and the record that
-    /// came back.
+    /// This replica merges the results. Each entry holds the record that was sent and the record
+    /// that was returned.
     Merge(VecDeque<(KeyRecord, Bytes)>),
-    /// The exchange gets the other replica's tombstones that are not garbage-collected yet. A
-    /// replica that adopts the other replica's dots must know these tombstones too.
+    /// Fetching the peer's tombstones that have yet to be garbage-collected. A replica that adopts
+    /// the peer's dots must know these tombstones too.
     Tombstones,
     /// This replica compares a page of these tombstones with its records.
     CompareTombstones(Vec<KeyTombstones>),
@@ -143,6 +140,19 @@ pub(crate) enum ExchangePhase {
     Page,
     /// This replica merges the page.
     MergePage,
+}
+
+/// The progress of a bulk stream, during which the exchange pauses. See [`super::stream`].
+#[derive(Debug)]
+pub(crate) struct StreamState {
+    /// The cursor for the next page, or `None` after the last page.
+    pub(super) next: Option<Bytes>,
+    /// The minimum key count that the sender must have, or 0 once it has agreed.
+    pub(super) keys_min: u64,
+    /// The sender's key count, once it has agreed.
+    pub(super) sender_keys: u64,
+    /// The records that have yet to be merged.
+    pub(super) records: VecDeque<KeyRecord>,
 }
 
 impl Exchange {
@@ -177,7 +187,7 @@ impl Exchange {
         }
     }
 
-    /// Takes the ranges for the next request: the last ones, and at least one.
+    /// Removes the ranges for the next request from the end of the list. Takes at least one.
     fn next_ranges(&mut self, cx: &NodeContext) -> Vec<Range> {
         let leaves_max = (PARTS_SLICES_MAX * cx.config.limits.slice_units) as u64;
         let mut leaves = 0;
@@ -187,13 +197,13 @@ impl Exchange {
             leaves += cx.replica.leaves_to_read(self.vnode, **range);
             has_capacity
         });
-        let at = self.ranges.len() - taken.count();
-        self.ranges.split_off(at)
+        let split_index = self.ranges.len() - taken.count();
+        self.ranges.split_off(split_index)
     }
 }
 
 impl AntiEntropy {
-    /// Interrupts the exchange of this vnode, because one side will not respond.
+    /// Interrupts a vnode's exchange because a request to either side has failed.
     pub(crate) fn on_exchange_failure(
         &mut self,
         cx: &mut NodeContext,
@@ -201,7 +211,7 @@ impl AntiEntropy {
         cause: Cause,
     ) {
         if let Some(mut exchange) = self.in_progress.remove(&vnode) {
-            self.release(&mut exchange);
+            self.release_budget(&mut exchange);
             self.interrupt(cx, &exchange, cause);
         }
     }
@@ -217,11 +227,11 @@ impl AntiEntropy {
         let Some(mut exchange) = self.in_progress.remove(&vnode) else {
             return;
         };
-        self.release(&mut exchange);
+        self.release_budget(&mut exchange);
         if from != cx.config.me {
             let bytes = reply.bytes();
             exchange.cost.bytes += bytes;
-            self.pay(cx, Some(&exchange), bytes);
+            self.charge_budget(cx, Some(&exchange), bytes);
         }
         exchange.responses.insert(from, reply);
         let needed = match exchange.step {
@@ -229,20 +239,18 @@ impl AntiEntropy {
             _ => 1,
         };
         if exchange.responses.len() < needed {
-            self.keep(exchange);
+            self.store_exchange(exchange);
             return;
         }
         let mut responses = std::mem::take(&mut exchange.responses);
-        let (mine, theirs) = (
-            responses.remove(&cx.config.me),
-            responses.remove(&exchange.peer),
-        );
+        let local = responses.remove(&cx.config.me);
+        let remote = responses.remove(&exchange.peer);
         let step = std::mem::replace(&mut exchange.step, ExchangePhase::Root);
-        let goes_on = match (step, mine, theirs) {
+        let is_valid = match (step, local, remote) {
             (
                 ExchangePhase::Root,
-                Some(MaintenanceReply::Root(mine, ..)),
-                Some(MaintenanceReply::Root(theirs, seen, acceptor)),
+                Some(MaintenanceReply::Root(local, ..)),
+                Some(MaintenanceReply::Root(remote, seen, acceptor)),
             ) => match seen.map(|seen| DotSet::decode(&seen)) {
                 Some(Err(_)) => false,
                 seen => {
@@ -252,33 +260,34 @@ impl AntiEntropy {
                         exchange.must_repeat |= merged.is_err();
                     }
                     exchange.seen = seen.and_then(Result::ok);
-                    let seen = exchange.seen.clone();
-                    if let Some(seen) = seen.filter(|_| exchange.adopts) {
-                        cx.replica.set_peer_seen(vnode, Some(seen));
+                    if exchange.adopts
+                        && let Some(seen) = &exchange.seen
+                    {
+                        cx.replica.set_peer_seen(vnode, Some(seen.clone()));
                     }
-                    if mine != theirs {
+                    if local != remote {
                         exchange.ranges.push(Range::ALL);
                     }
-                    if mine != theirs && exchange.adopts {
+                    if local != remote && exchange.adopts {
                         exchange.try_stream(cx);
                     }
                     if exchange.stream.is_none() {
-                        cx.replica.mark_filled(vnode);
+                        cx.replica.mark_stream_done(vnode);
                     }
                     true
                 }
             },
             (
                 ExchangePhase::Parts(ranges),
-                Some(MaintenanceReply::Parts(mine)),
-                Some(MaintenanceReply::Parts(theirs)),
-            ) => compare(&mut exchange, &ranges, &mine, &theirs),
+                Some(MaintenanceReply::Parts(local)),
+                Some(MaintenanceReply::Parts(remote)),
+            ) => queue_differences(&mut exchange, &ranges, &local, &remote),
             (ExchangePhase::Reconcile(sent), _, Some(MaintenanceReply::Records(records))) => {
                 if records.len() <= sent.len() {
-                    self.note_records(&sent, &records);
-                    // Large records come back in several responses, so the rest of the keys is sent
-                    // again. An empty response means that the other replica's record of the first
-                    // key is corrupt. Skip that key until it is repaired.
+                    self.update_record_size_estimate(&sent, &records);
+                    // Large records span several responses, so the remaining keys are sent again.
+                    // An empty response means that the peer's record of the first key is corrupt.
+                    // Skip that key until it is repaired.
                     exchange.must_repeat |= records.is_empty();
                     let rest = sent.iter().skip(records.len().max(1));
                     exchange
@@ -288,15 +297,18 @@ impl AntiEntropy {
                         exchange.cost.keys += records.len() as u64;
                         return self.take_next_step(cx, exchange);
                     }
-                    if is_missing_many(&sent) {
+                    if lacks_most_keys(&sent) {
                         exchange.try_stream(cx);
                     }
-                    let pairs = sent.into_iter().zip(records);
-                    let returned = pairs.map(|(sent, record)| {
+                    let returned = sent.into_iter().zip(records).map(|(sent, record)| {
                         let record = record.unwrap_or_else(|| sent.record.clone());
                         (sent, record)
                     });
-                    return self.merge_soon(cx, exchange, ExchangePhase::Merge(returned.collect()));
+                    return self.queue_merge_job(
+                        cx,
+                        exchange,
+                        ExchangePhase::Merge(returned.collect()),
+                    );
                 }
                 false
             }
@@ -309,20 +321,20 @@ impl AntiEntropy {
                 return if tombstones.is_empty() {
                     self.take_next_step(cx, exchange)
                 } else {
-                    self.merge_soon(cx, exchange, ExchangePhase::CompareTombstones(tombstones))
+                    self.queue_merge_job(cx, exchange, ExchangePhase::CompareTombstones(tombstones))
                 };
             }
             (
                 ExchangePhase::SendTombstones(sent),
                 _,
                 Some(MaintenanceReply::TombstonesConfirmed(confirmed)),
-            ) => exchange.add_unconfirmed(&sent, &confirmed),
+            ) => exchange.queue_unconfirmed_keys(&sent, &confirmed),
             (ExchangePhase::Page, _, Some(MaintenanceReply::Stream(page))) => {
                 return self.on_page(cx, exchange, page);
             }
             _ => false,
         };
-        if !goes_on {
+        if !is_valid {
             return self.interrupt(cx, &exchange, Cause::abnormal("invalid reply"));
         }
         self.take_next_step(cx, exchange);
@@ -331,7 +343,9 @@ impl AntiEntropy {
     /// Takes the next step of the exchange, or ends it.
     pub(crate) fn take_next_step(&mut self, cx: &mut NodeContext, mut exchange: Exchange) {
         let now = cx.now;
-        let (me, vnode, peer) = (cx.config.me, exchange.vnode, exchange.peer);
+        let me = cx.config.me;
+        let vnode = exchange.vnode;
+        let peer = exchange.peer;
         if cx.is_paused(vnode) {
             return self.interrupt(cx, &exchange, Cause::expected("vnode is paused"));
         }
@@ -340,8 +354,8 @@ impl AntiEntropy {
         if let Some(stream) = exchange.stream.take() {
             return self.continue_stream(cx, exchange, stream);
         }
-        let enough = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
-        if !exchange.ranges.is_empty() && !enough {
+        let has_full_batch = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
+        if !exchange.ranges.is_empty() && !has_full_batch {
             let ranges = exchange.next_ranges(cx);
             let request = TreeRangesRequest {
                 vnode,
@@ -349,7 +363,7 @@ impl AntiEntropy {
                 is_routine: exchange.is_routine,
             };
             exchange.step = ExchangePhase::Parts(ranges);
-            self.keep(exchange);
+            self.store_exchange(exchange);
             for node in [me, peer] {
                 let request = MaintenanceRequest::Parts(request.clone());
                 self.send_exchange_request(cx, vnode, node, request);
@@ -358,32 +372,33 @@ impl AntiEntropy {
         }
         if !exchange.keys.is_empty() && !self.has_budget(now, peer) {
             // Rows that are cached now may be evicted before the budget allows the step.
-            (exchange.step, exchange.prefetch) = (ExchangePhase::AwaitsBudget, Prefetch::default());
-            return self.keep(exchange);
+            exchange.step = ExchangePhase::AwaitsBudget;
+            exchange.prefetch = Prefetch::default();
+            return self.store_exchange(exchange);
         }
         let next = exchange.keys.iter().take(MAINTENANCE_KEYS_MAX);
-        let wanted = || {
+        let next_rows = || {
             prefetch::prefetch_targets(
                 cx.replica
-                    .rows_of(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
+                    .rows_for_keys(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
             )
         };
-        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica, (), wanted) {
+        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(&cx.replica, (), next_rows) {
             exchange.step = ExchangePhase::Prefetch;
-            return self.keep(exchange);
+            return self.store_exchange(exchange);
         }
         let mut records = Vec::new();
         let mut bytes = 0;
         while let Some((bucket, key)) = exchange.keys.pop_first() {
             if cx.buckets.is_unknown_generation(bucket) {
-                // This node does not know this generation of the bucket. The other replica has data
-                // of it, so it also has the bucket's entry.
+                // The peer has data for a bucket generation that is unknown here, so it also has
+                // the bucket's entry.
                 cx.request_bucket_table(peer);
                 return self.interrupt(cx, &exchange, Cause::expected("bucket table is outdated"));
             }
-            if !cx.may_touch(bucket, vnode.keyspace) {
+            if !cx.is_accessible(bucket, vnode.keyspace) {
                 exchange.dropped_keys += 1;
-                let equal_at = cx.last_equal_at.get(&(vnode, peer)).copied();
+                let equal_at = cx.freshness.last_equal_at(vnode, peer);
                 let may_wait = now.since(equal_at.unwrap_or_default()) < PURGE_AWAITED_MAX;
                 if exchange.dropped_keys >= DROPPED_KEYS_MAX && may_wait {
                     let cause = Cause::expected("waiting for the purge of a dropped bucket");
@@ -392,7 +407,7 @@ impl AntiEntropy {
                 continue;
             }
             let Ok(record) = cx.replica.load_record(vnode, bucket, &key) else {
-                // A corrupt record is now marked as corrupt, and will be repaired.
+                // Loading has marked a corrupt record for repair.
                 exchange.must_repeat = true;
                 continue;
             };
@@ -419,8 +434,8 @@ impl AntiEntropy {
             // Reserve budget for the response, too.
             let returned = self.expected_bytes(&records);
             exchange.step = ExchangePhase::Reconcile(records);
-            self.reserve(cx, &mut exchange, returned);
-            self.keep(exchange);
+            self.reserve_budget(cx, &mut exchange, returned);
+            self.store_exchange(exchange);
             self.send_exchange_request(cx, vnode, peer, request);
             return;
         }
@@ -433,9 +448,9 @@ impl AntiEntropy {
                 None => self.finish_exchange(cx, exchange),
             };
         }
-        // Get the tombstones if this vnode adopts dots, or if it is bootstrapped for a new layout.
-        // In the second case, the other replica may leave the layout. The replicas that stay must
-        // know its deletes, or they could not vote for them.
+        // Fetch the tombstones if this vnode adopts dots, or is bootstrapping for a new layout. In
+        // the latter case the peer may leave the layout, and the remaining replicas must know its
+        // deletes in order to vote for them.
         if !exchange.adopts && !cx.missing_sources(vnode).contains(&peer) {
             return self.finish_exchange(cx, exchange);
         }
@@ -448,20 +463,21 @@ impl AntiEntropy {
         mut exchange: Exchange,
         from: Option<Bytes>,
     ) {
-        let (vnode, peer) = (exchange.vnode, exchange.peer);
+        let vnode = exchange.vnode;
+        let peer = exchange.peer;
         exchange.step = ExchangePhase::Tombstones;
         exchange.tombstones_requested = true;
-        self.keep(exchange);
+        self.store_exchange(exchange);
         let request = MaintenanceRequest::Tombstones(TombstonesRequest { vnode, from });
         self.send_exchange_request(cx, vnode, peer, request);
     }
 
-    /// Continues the exchanges whose rows are cached now.
+    /// Resumes the exchanges whose prefetch has finished.
     pub(crate) fn on_prefetched(&mut self, cx: &mut NodeContext) {
         let ready = self.in_progress.values().filter(|exchange| {
             matches!(exchange.step, ExchangePhase::Prefetch) && !exchange.prefetch.is_waiting()
         });
-        for vnode in Vec::from_iter(ready.map(|exchange| exchange.vnode)) {
+        for vnode in ready.map(|exchange| exchange.vnode).collect::<Vec<_>>() {
             let Some(mut exchange) = self.in_progress.remove(&vnode) else {
                 continue;
             };
@@ -470,10 +486,10 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles the other replica's tombstones. If a tombstone would change what this replica shows,
-    /// the whole record is merged first. So this replica gets the value that replaced the removed
-    /// one before the tombstone.
-    pub(super) fn take_tombstones(
+    /// Processes a page of the peer's tombstones. If a tombstone would change this replica's read
+    /// results, the whole record is merged first, so that the replacing value arrives before the
+    /// tombstone.
+    pub(super) fn process_peer_tombstones(
         &mut self,
         cx: &mut NodeContext,
         exchange: &mut Exchange,
@@ -481,7 +497,8 @@ impl AntiEntropy {
     ) -> Result<(), Cause> {
         let vnode = exchange.vnode;
         for entry in tombstones {
-            let (bucket, key) = (entry.bucket, entry.key);
+            let bucket = entry.bucket;
+            let key = entry.key;
             let Ok(removed) = DotSet::decode(&entry.dots) else {
                 return Err(Cause::abnormal("invalid tombstones in reply"));
             };
@@ -495,7 +512,7 @@ impl AntiEntropy {
             };
             let changes = cx
                 .replica
-                .would_change_responses(vnode, bucket, &key, &record, &removed);
+                .would_change_read_results(vnode, bucket, &key, &record, &removed);
             match changes {
                 Ok(false) => {}
                 Ok(true) => {
@@ -508,8 +525,8 @@ impl AntiEntropy {
         Ok(())
     }
 
-    /// Ends the exchange after everything that differed was merged.
-    pub(crate) fn complete(&mut self, cx: &mut NodeContext, exchange: Exchange) {
+    /// Completes the exchange once all differences have been merged.
+    pub(crate) fn complete_exchange(&mut self, cx: &mut NodeContext, exchange: Exchange) {
         let Exchange { vnode, peer, .. } = exchange;
         cx.replica.set_peer_seen(vnode, None);
         if exchange.must_repeat {
@@ -518,36 +535,37 @@ impl AntiEntropy {
         }
         if exchange.is_final_sync {
             self.final_syncs.remove(&(vnode, peer));
-            return self.end_completed(cx, &exchange);
+            return self.report_completion(cx, &exchange);
         }
         if let Some(seen) = &exchange.seen {
-            let done = if exchange.adopts {
+            let result = if exchange.adopts {
                 cx.replica.adopt(vnode, seen)
             } else {
                 let mut others = cx.primaries(vnode);
                 others.retain(|node| *node != cx.config.me);
-                cx.replica.note_equal_to(vnode, peer, seen, &others)
+                cx.replica
+                    .record_completed_exchange(vnode, peer, seen, &others)
             };
-            if let Err(rejection) = done {
+            if let Err(rejection) = result {
                 return self.interrupt(cx, &exchange, rejection.into());
             }
         }
         if exchange.is_peer_intact {
-            cx.exchanged_with_intact
-                .insert((vnode, peer), exchange.began);
+            cx.freshness
+                .record_exchange_with_intact(vnode, peer, exchange.began);
         }
         cx.count_exchange(vnode, peer);
-        // Otherwise a later stream would begin in the middle.
+        // Clear the stream cursor, or a later stream would start in the middle.
         if cx.replica.is_complete(vnode) && cx.replica.stream_position(vnode).is_some() {
             let _ = cx.replica.end_stream(vnode);
         }
         if exchange.learned {
             self.propagate_to_region(cx, vnode, peer);
         }
-        self.end_completed(cx, &exchange);
+        self.report_completion(cx, &exchange);
     }
 
-    fn end_completed(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
+    fn report_completion(&mut self, cx: &mut NodeContext, exchange: &Exchange) {
         cx.emit(Event::ExchangeCompleted);
         log_debug!(
             cx,
@@ -561,7 +579,7 @@ impl AntiEntropy {
             exchanges: 1,
             ..exchange.cost.clone()
         };
-        self.exchange_ended(cx, exchange, cost);
+        self.on_exchange_ended(cx, exchange, cost);
     }
 
     /// Ends an exchange that cannot be finished, and queues it for a retry.
@@ -578,7 +596,8 @@ impl AntiEntropy {
             vnode = cx.vnode_name(vnode),
             peer = cx.name_of(peer)
         );
-        // A repair on request may name replicas of a retired layout. They would reject each retry.
+        // An on-demand repair may include replicas of a retired layout, which would reject every
+        // retry.
         if cx.is_replica(vnode) && cx.primaries(vnode).contains(&peer) {
             self.queue_retry(now, (vnode, peer));
         }
@@ -586,22 +605,31 @@ impl AntiEntropy {
             aborted: 1,
             ..exchange.cost.clone()
         };
-        self.exchange_ended(cx, exchange, cost);
+        self.on_exchange_ended(cx, exchange, cost);
     }
 }
 
-fn compare(
+/// Whether this replica may lack most keys, judging by a request in which it lacked three quarters
+/// of a full batch.
+fn lacks_most_keys(sent: &[KeyRecord]) -> bool {
+    let missing = sent.iter().filter(|entry| entry.record.is_empty()).count();
+    4 * missing >= 3 * MAINTENANCE_KEYS_MAX
+}
+
+/// Adds the subranges and keys that differ to the exchange. Returns false if a reply does not match
+/// the requested ranges.
+fn queue_differences(
     exchange: &mut Exchange,
     ranges: &[Range],
-    mine: &[RangeSummary],
-    theirs: &[RangeSummary],
+    local: &[RangeSummary],
+    remote: &[RangeSummary],
 ) -> bool {
-    if mine.len() != ranges.len() || theirs.len() != ranges.len() {
+    if local.len() != ranges.len() || remote.len() != ranges.len() {
         return false;
     }
     let mut differing = TreeDiff::default();
-    for (range, (mine, theirs)) in ranges.iter().zip(mine.iter().zip(theirs)) {
-        differing.note(*range, mine, theirs);
+    for (range, (local, remote)) in ranges.iter().zip(local.iter().zip(remote)) {
+        differing.add_differences(*range, local, remote);
     }
     exchange.ranges.extend(differing.ranges);
     exchange.keys.extend(differing.keys);

@@ -1,18 +1,18 @@
 //! The last step of a rebalance, the *final sync*: a node sends its data once more to the new
-//! replicas, before the old ring layouts go out of use.
+//! replicas before the old ring layouts retire.
 //!
-//! The new replicas copied the data when they were bootstrapped. Later writes go to the replicas of
-//! both the old and the new layouts. But a write that was never acknowledged may have reached only
-//! an old replica. A client may have read its value and replaced it. Then the values that this
-//! write had replaced would come back if the old replica deleted its data without a final sync.
+//! The new replicas copied the data during their bootstrap, and later writes go to the replicas of
+//! both layouts. An unacknowledged write, however, may have reached only an old replica, and a
+//! client may have read and replaced its value. If the old replica deleted its data without a final
+//! sync, the values that this write had replaced would be resurrected.
 //!
-//! So each node that loses a vnode sends it to all new replicas, once it knows that all nodes are
-//! bootstrapped: the values that differ, and all tombstones. From then on, clients see no write
-//! that only this node has. The node serves no reads of the vnode (rule R4), and forwards requests
-//! for it to the new replicas.
+//! Once a node knows that all nodes have bootstrapped, it therefore sends each outgoing vnode's
+//! divergent values and all its tombstones to all new replicas. From then on, clients see no write
+//! that only this node has: it serves no reads of the vnode (rule R4), and forwards requests for it
+//! to the new replicas.
 //!
-//! A final sync works in one direction. The node would delete what it received, and its disk may be
-//! full.
+//! A final sync is one-way, because the node would only delete what it received, and its disk may
+//! be full.
 
 use bytes::Bytes;
 use quorate_protocol::{KeyTombstones, MaintenanceRequest, VnodeId, VnodeTombstones};
@@ -24,13 +24,13 @@ use crate::context::NodeContext;
 use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 
-/// The maximum number of keys whose tombstones are sent in one message. The other replica merges
-/// them in one step, and other requests wait meanwhile.
+/// The maximum number of keys per tombstone message. The peer merges them in one step, which blocks
+/// other requests.
 const BATCH_TOMBSTONES_MAX: usize = 32;
 
 impl AntiEntropy {
-    /// Determines which vnodes this node has to hand over. Call this whenever the live layouts have
-    /// changed, and after a start.
+    /// Determines which vnodes this node has to hand over. Call this at startup and whenever the
+    /// live layouts change.
     pub(crate) fn begin_final_syncs(&mut self, cx: &NodeContext) {
         self.final_syncs.clear();
         if !cx.layouts.is_change_complete() {
@@ -40,9 +40,9 @@ impl AntiEntropy {
         for placement in cx.buckets.placements_in_use() {
             for partition in (0..cx.layouts.partitions()).map(Partition) {
                 let vnode = placement.vnode(partition);
-                let new = placement.newest(partition);
-                let stays = new.iter().any(|replica| replica.node == me);
-                if stays || !placement.is_replica(vnode, me) {
+                let new_replicas = placement.newest(partition);
+                let remains_replica = new_replicas.iter().any(|replica| replica.node == me);
+                if remains_replica || !placement.is_replica(vnode, me) {
                     continue;
                 }
                 // A vnode that was never bootstrapped has served no reads.
@@ -50,20 +50,20 @@ impl AntiEntropy {
                     continue;
                 }
                 self.final_syncs
-                    .extend(new.iter().map(|replica| (vnode, replica.node)));
+                    .extend(new_replicas.iter().map(|replica| (vnode, replica.node)));
             }
         }
     }
 
-    /// Whether this node has handed over all vnodes that it loses, each to a majority of its new
-    /// replicas. The others get the data from these. If all of them were needed, one full disk
-    /// could block the layout change that is to relieve it. With one or two replicas, it still can.
+    /// Whether this node has handed over each outgoing vnode to a majority of its new replicas,
+    /// from which the others get the data. Requiring all of them would let one full disk block the
+    /// layout change that is meant to relieve it. With one or two replicas, that can still happen.
     pub(crate) fn is_final_sync_done(&self, cx: &NodeContext) -> bool {
         if self.final_syncs.is_empty() {
             return true;
         }
-        // The last bucket of a set may have been dropped since the final sync began. Nodes that
-        // have restarted since then reject its exchanges.
+        // A keyspace's last bucket may have been dropped since the final sync began. Nodes that
+        // have restarted since then reject exchanges for that keyspace.
         let in_use = cx.vnodes_in_use();
         let mut missing: SmallMap<VnodeId, usize> = SmallMap::new();
         for (vnode, _) in self
@@ -75,26 +75,28 @@ impl AntiEntropy {
         }
         missing.iter().all(|(vnode, missing)| {
             let placement = cx.buckets.placement(vnode.keyspace);
-            let all = placement.map_or(0, |p| p.newest(vnode.partition).len());
-            *missing < all.div_ceil(2)
+            let replica_count = placement.map_or(0, |p| p.newest(vnode.partition).len());
+            *missing < replica_count.div_ceil(2)
         })
     }
 
-    /// Ends an exchange after everything that differed was merged. In a final sync, the other
-    /// replica gets the tombstones of this node first.
+    /// Finishes an exchange once all differences have been merged. A final sync first sends the
+    /// local tombstones to the peer.
     pub(crate) fn finish_exchange(&mut self, cx: &mut NodeContext, mut exchange: Exchange) {
-        let (vnode, peer) = (exchange.vnode, exchange.peer);
+        let vnode = exchange.vnode;
+        let peer = exchange.peer;
         while let Some(from) = exchange.unsent_tombstones.take() {
-            let wanted = || {
+            let is_cached = exchange.prefetch.may_run(&cx.replica, (), || {
                 vec![prefetch::tombstones(
                     vnode,
                     Some(&from),
                     BATCH_TOMBSTONES_MAX,
                 )]
-            };
-            if !exchange.prefetch.may_run(&cx.replica, (), wanted) {
-                (exchange.unsent_tombstones, exchange.step) = (Some(from), ExchangePhase::Prefetch);
-                return self.keep(exchange);
+            });
+            if !is_cached {
+                exchange.unsent_tombstones = Some(from);
+                exchange.step = ExchangePhase::Prefetch;
+                return self.store_exchange(exchange);
             }
             let found = cx
                 .replica
@@ -106,21 +108,25 @@ impl AntiEntropy {
             exchange.unsent_tombstones = next;
             if !keys.is_empty() {
                 exchange.step = ExchangePhase::SendTombstones(keys.clone());
-                self.keep(exchange);
-                let request = VnodeTombstones { vnode, keys };
-                let request = MaintenanceRequest::ConfirmTombstones(request);
+                self.store_exchange(exchange);
+                let request =
+                    MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
                 return self.send_exchange_request(cx, vnode, peer, request);
             }
         }
-        self.complete(cx, exchange);
+        self.complete_exchange(cx, exchange);
     }
 }
 
 impl Exchange {
-    /// Adds the keys of which the other replica did not confirm all tombstones. It needs the whole
-    /// records, because it lacks the values that replaced the removed ones. Returns false if the
-    /// reply does not match the request.
-    pub(crate) fn add_unconfirmed(&mut self, sent: &[KeyTombstones], confirmed: &[Bytes]) -> bool {
+    /// Queues the keys whose tombstones the peer did not fully confirm. It needs their whole
+    /// records, because it lacks the replacing values. Returns false if the reply does not match
+    /// the request.
+    pub(crate) fn queue_unconfirmed_keys(
+        &mut self,
+        sent: &[KeyTombstones],
+        confirmed: &[Bytes],
+    ) -> bool {
         for (entry, dots) in sent.iter().zip(confirmed) {
             if *dots != entry.dots {
                 self.keys.insert((entry.bucket, entry.key.clone()));

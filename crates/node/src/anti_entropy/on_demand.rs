@@ -2,8 +2,8 @@
 //! partition, and learns what differed and what they cost.
 //!
 //! `coordinator::admin::partition_repair` chooses one replica for each vnode of the partition. That
-//! replica exchanges with all others, before it makes any other exchange. If an exchange brings new
-//! data, the earlier ones are repeated, because their peers lack that data.
+//! replica exchanges with all others, ahead of any other exchange. If an exchange brings new data,
+//! the earlier ones are repeated, because their peers lack that data.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,41 +17,41 @@ use crate::context::{NodeContext, Waiter};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The maximum number of demands that wait at a replica. It rejects more.
+/// The maximum number of queued on-demand repairs. Further requests are rejected.
 const DEMANDS_MAX: usize = 64;
-/// How often a replica exchanges with one other replica for one demand. Writes continue in the
-/// meantime, so there may be a difference each time.
+/// The maximum number of exchanges per peer in one repair. Writes continue meanwhile, so every
+/// attempt may find a difference.
 const ATTEMPTS_MAX: u32 = 3;
-/// The pause before the next attempt, if an exchange was interrupted.
+/// The delay before retrying an interrupted exchange.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A request to this node, as a replica, to exchange a vnode with all its other replicas.
+/// A request for the local replica to exchange a vnode with all its other replicas.
 #[derive(Debug)]
 pub(crate) struct OnDemandRepair {
     vnode: VnodeId,
     waiter: Waiter,
-    /// The nodes to exchange with, in this order.
+    /// The remaining peers, in exchange order.
     left: VecDeque<NodeId>,
-    /// The nodes with which the exchange is done. They have everything that this replica had at
-    /// that time.
+    /// The peers whose exchange has completed. They have all the data that this replica had at that
+    /// time.
     done: Vec<NodeId>,
     attempts: SmallMap<NodeId, u32>,
-    /// When the next exchange of this demand may begin.
+    /// The earliest start time of this repair's next exchange.
     next_at: Time,
     total: RepairSummary,
 }
 
 impl OnDemandRepair {
-    /// Records that the exchange with the first of the remaining nodes has ended.
-    fn ended(&mut self, now: Time, cost: RepairSummary, learned: bool, peer: &str) {
-        let broken = cost.aborted > 0;
+    /// Records the end of the exchange with the first remaining peer.
+    fn record_exchange(&mut self, now: Time, cost: RepairSummary, learned: bool, peer: &str) {
+        let was_aborted = cost.aborted > 0;
         self.total.add(cost);
         let Some(node) = self.left.front().copied() else {
             return;
         };
         let attempts = self.attempts.entry(node).or_default();
         *attempts += 1;
-        if broken {
+        if was_aborted {
             self.next_at = now.after(RETRY_DELAY);
             if *attempts >= ATTEMPTS_MAX {
                 self.left.pop_front();
@@ -99,31 +99,37 @@ impl AntiEntropy {
             next_at: cx.now,
             total: RepairSummary::default(),
         });
-        self.check_soon(cx.now);
+        self.schedule_check(cx.now);
     }
 
-    /// Returns the next exchange on demand that can begin. Also replies to the demands that are
-    /// finished.
-    pub(crate) fn demanded(&mut self, cx: &mut NodeContext) -> Option<(VnodeId, NodeId)> {
+    /// Returns the next on-demand exchange that can begin. Also replies to finished repairs.
+    pub(crate) fn next_on_demand_exchange(
+        &mut self,
+        cx: &mut NodeContext,
+    ) -> Option<(VnodeId, NodeId)> {
         let now = cx.now;
-        self.reply_to_demands(cx);
-        let mut demands = self.demands.iter();
-        demands.find_map(|demand| {
+        self.reply_to_finished_repairs(cx);
+        self.demands.iter().find_map(|demand| {
             let is_due = demand.next_at <= now && !self.in_progress.contains_key(&demand.vnode);
-            let peer = demand.left.front().filter(|_| is_due)?;
-            Some((demand.vnode, *peer))
+            if !is_due {
+                return None;
+            }
+            Some((demand.vnode, *demand.left.front()?))
         })
     }
 
-    /// When to retry the next interrupted exchange on demand.
-    pub(crate) fn demanded_later(&self, cx: &NodeContext) -> Option<Time> {
+    /// Returns when the next interrupted on-demand exchange is due for a retry.
+    pub(crate) fn next_on_demand_retry_at(&self, cx: &NodeContext) -> Option<Time> {
         let now = cx.now;
-        let demands = self.demands.iter();
-        demands.map(|d| d.next_at).filter(|at| *at > now).min()
+        self.demands
+            .iter()
+            .map(|d| d.next_at)
+            .filter(|at| *at > now)
+            .min()
     }
 
-    /// Replies to the demands that have no reachable nodes left to exchange with.
-    fn reply_to_demands(&mut self, cx: &mut NodeContext) {
+    /// Replies to the on-demand repairs that have no reachable peers left.
+    fn reply_to_finished_repairs(&mut self, cx: &mut NodeContext) {
         for mut demand in std::mem::take(&mut self.demands) {
             while let Some(node) = demand.left.pop_front() {
                 if cx.is_up(node) {
@@ -141,34 +147,32 @@ impl AntiEntropy {
                 continue;
             }
             let reply = Box::new(MaintenanceReply::Repaired(demand.total));
-            let reply = ReplicaReply::Maintenance(reply);
-            cx.reply(demand.waiter, reply);
+            cx.reply(demand.waiter, ReplicaReply::Maintenance(reply));
         }
     }
 
     /// Handles the end of an exchange. `cost` also says whether it was completed or interrupted.
-    pub(crate) fn exchange_ended(
+    pub(crate) fn on_exchange_ended(
         &mut self,
         cx: &mut NodeContext,
         exchange: &Exchange,
         cost: RepairSummary,
     ) {
         if cost.aborted == 0 {
-            self.found_equal(cx, exchange.vnode, exchange.peer, exchange.began);
+            self.record_in_sync(cx, exchange.vnode, exchange.peer, exchange.began);
             self.retry_soon(cx.now);
         }
-        self.check_soon(cx.now);
+        self.schedule_check(cx.now);
         self.totals.add(cost.clone());
         if !exchange.demanded {
             return;
         }
         let name = cx.name_of(exchange.peer);
-        let mut demands = self.demands.iter_mut();
-        let is_of = |demand: &&mut OnDemandRepair| {
+        let demand = self.demands.iter_mut().find(|demand| {
             demand.vnode == exchange.vnode && demand.left.front() == Some(&exchange.peer)
-        };
-        if let Some(demand) = demands.find(is_of) {
-            // A full peer responds to a bootstrapping node without storing its records.
+        });
+        if let Some(demand) = demand {
+            // A peer with a full disk responds to a bootstrapping node without storing its records.
             let is_full = cx
                 .peers
                 .get(&exchange.peer)
@@ -179,29 +183,31 @@ impl AntiEntropy {
                     exchange.vnode.partition.0
                 ));
             }
-            demand.ended(cx.now, cost, exchange.learned, &name);
+            demand.record_exchange(cx.now, cost, exchange.learned, &name);
         }
-        // If the demand is finished, reply now, and not only when the next exchange begins.
-        self.reply_to_demands(cx);
+        // Reply to a finished repair now, instead of when the next exchange begins.
+        self.reply_to_finished_repairs(cx);
     }
 
-    /// Records that this node and another one have all data that either had of a vnode at `began`.
-    pub(crate) fn found_equal(
+    /// Records that this node and `peer` both have all the data that either had for `vnode` at
+    /// `began`.
+    pub(crate) fn record_in_sync(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
         peer: NodeId,
         began: Time,
     ) {
-        // Do not count the whole region as compared if this vnode is still to be compared with a
-        // node there.
+        // Do not mark the whole region as compared while a comparison with another of its nodes is
+        // pending.
         let region = cx.region_of(peer);
-        let is_there = |node| cx.is_up(node) && cx.region_of(node) == region;
-        if !self.is_due(vnode, is_there) {
-            cx.compared_with(vnode, peer);
+        if !self
+            .has_pending_comparison(vnode, |node| cx.is_up(node) && cx.region_of(node) == region)
+        {
+            cx.mark_region_synced(vnode, peer);
         }
         cx.timeouts.reset_backoff(peer, vnode);
-        cx.last_equal_at.insert((vnode, peer), began);
+        cx.freshness.record_equal(vnode, peer, began);
         self.routine.remove((vnode, peer));
         if cx.peers.get(&peer).is_some_and(|p| p.up_since <= began) {
             self.reconnected.on_exchange_completed((vnode, peer));

@@ -65,18 +65,23 @@ impl<V, K: Ord + Copy> ExchangeQueue<V, K> {
         }
     }
 
-    /// Whether any vnode is queued with one of these peers.
-    pub(super) fn has_peer(&self, with: impl Fn(NodeId) -> bool) -> bool {
-        let mut counts = self.counts.iter();
-        counts.any(|(peer, count)| *count > 0 && with(*peer))
+    /// Whether any queued peer matches `is_peer`.
+    pub(super) fn has_peer(&self, is_peer: impl Fn(NodeId) -> bool) -> bool {
+        self.counts
+            .iter()
+            .any(|(peer, count)| *count > 0 && is_peer(*peer))
     }
 
-    /// Whether this vnode is queued with one of these peers.
-    pub(super) fn has_vnode(&self, vnode: K, with: impl Fn(NodeId) -> bool) -> bool {
-        let first = self.pairs.partition_point(|((of, _), _)| *of < vnode);
-        let pairs = self.pairs[first..].iter().map(|(pair, _)| *pair);
-        let mut own = pairs.take_while(|(of, _)| *of == vnode);
-        own.any(|(_, peer)| with(peer))
+    /// Whether `vnode` is queued with a peer that matches `is_peer`.
+    pub(super) fn has_vnode(&self, vnode: K, is_peer: impl Fn(NodeId) -> bool) -> bool {
+        let first = self
+            .pairs
+            .partition_point(|((queued, _), _)| *queued < vnode);
+        self.pairs[first..]
+            .iter()
+            .map(|(pair, _)| *pair)
+            .take_while(|(queued, _)| *queued == vnode)
+            .any(|(_, peer)| is_peer(peer))
     }
 
     /// The index of the first pair after this one.
@@ -132,7 +137,8 @@ mod tests {
 
     impl Eq for CountingVnode<'_> {}
 
-    /// The steps to exchange all vnodes with one peer, which is busy after each exchange begins.
+    /// Counts the steps needed to exchange all vnodes with one peer, which is busy after each
+    /// exchange begins.
     fn steps_of_round(vnodes: usize) -> usize {
         let steps = Cell::new(0);
         let counted = |result: bool| {
@@ -155,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_round_is_not_quadratic_in_the_number_of_vnodes() {
-        let (small, large) = (steps_of_round(256), steps_of_round(16 * 256));
+        let small = steps_of_round(256);
+        let large = steps_of_round(16 * 256);
         assert!(large < 32 * small, "{small} and {large} steps");
     }
 }

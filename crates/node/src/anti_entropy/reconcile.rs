@@ -1,6 +1,5 @@
-//! Merges the records that anti-entropy has found to differ, in time slices. One message brings
-//! hundreds of records. Merging them all at once would delay other requests by several
-//! milliseconds.
+//! Merges divergent records in time slices. One message carries hundreds of records, and merging
+//! them all at once would delay other requests by several milliseconds.
 
 use std::collections::VecDeque;
 
@@ -23,19 +22,19 @@ use crate::time::Time;
 
 impl AntiEntropy {
     /// Queues a job for [`ExchangePhase::Merge`] or [`ExchangePhase::CompareTombstones`].
-    pub(crate) fn merge_soon(
+    pub(crate) fn queue_merge_job(
         &mut self,
         cx: &mut NodeContext,
         mut exchange: Exchange,
         step: ExchangePhase,
     ) {
         exchange.step = step;
-        // If there are too many jobs, interrupt the exchange. It is repeated later.
+        // If the job queue is full, interrupt the exchange. It is retried later.
         let job = Job::Merge(WorkClass::of_exchange(exchange.is_routine), exchange.vnode);
         if let Err(rejection) = cx.add_job(None, Time(u64::MAX), job) {
             return self.interrupt(cx, &exchange, rejection.into());
         }
-        self.keep(exchange);
+        self.store_exchange(exchange);
     }
 
     pub(crate) fn compares_tombstones(&self, vnode: VnodeId) -> bool {
@@ -53,7 +52,7 @@ impl AntiEntropy {
         let exchange = self.in_progress.get(&vnode);
         let rows = match exchange.map(|exchange| (&exchange.step, &exchange.stream)) {
             Some((ExchangePhase::MergePage, Some(stream))) => {
-                cx.replica.rows_of(vnode, stream.next_keys(units))
+                cx.replica.rows_for_keys(vnode, stream.next_keys(units))
             }
             Some((ExchangePhase::Merge(records), _)) => {
                 let next = records.iter().take(units.div_ceil(KEY_UNITS));
@@ -62,15 +61,15 @@ impl AntiEntropy {
             }
             Some((ExchangePhase::CompareTombstones(page), _)) => {
                 let keys = page.iter().map(|entry| (entry.bucket, &entry.key[..]));
-                cx.replica.rows_of(vnode, keys)
+                cx.replica.rows_for_keys(vnode, keys)
             }
             _ => Vec::new(),
         };
         prefetch::prefetch_targets(rows)
     }
 
-    /// Continues for about `units` units. Returns whether there are more. At the end, the exchange
-    /// takes its next step.
+    /// Merges about `units` units of work, and returns whether more remains. After the last slice,
+    /// the exchange takes its next step.
     pub(crate) fn merge_slice(
         &mut self,
         cx: &mut NodeContext,
@@ -86,20 +85,20 @@ impl AntiEntropy {
         let mut records = match std::mem::replace(&mut exchange.step, ExchangePhase::Root) {
             ExchangePhase::Merge(records) => records,
             ExchangePhase::CompareTombstones(page) => {
-                match self.take_tombstones(cx, &mut exchange, page) {
+                match self.process_peer_tombstones(cx, &mut exchange, page) {
                     Ok(()) => self.take_next_step(cx, exchange),
                     Err(cause) => self.interrupt(cx, &exchange, cause),
                 }
                 return false;
             }
-            // The exchange of this job was interrupted, and this is a newer one.
+            // This job's exchange was interrupted, and a newer one has replaced it.
             other => {
                 exchange.step = other;
-                self.keep(exchange);
+                self.store_exchange(exchange);
                 return false;
             }
         };
-        if let Err(cause) = self.merge_some(cx, &mut exchange, &mut records, units) {
+        if let Err(cause) = self.merge_returned_records(cx, &mut exchange, &mut records, units) {
             self.interrupt(cx, &exchange, cause);
             return false;
         }
@@ -108,12 +107,12 @@ impl AntiEntropy {
             return false;
         }
         exchange.step = ExchangePhase::Merge(records);
-        self.keep(exchange);
+        self.store_exchange(exchange);
         true
     }
 
-    /// Merges some of the records that the other replica returned.
-    fn merge_some(
+    /// Merges about `units` units of the records that the peer returned.
+    fn merge_returned_records(
         &mut self,
         cx: &mut NodeContext,
         exchange: &mut Exchange,
@@ -126,34 +125,37 @@ impl AntiEntropy {
         while units > 0
             && let Some((sent, record)) = records.pop_front()
         {
-            if !is_complete && let (Ok(mine), Ok(theirs)) = (decode(&sent.record), decode(&record))
+            if !is_complete && let (Ok(local), Ok(remote)) = (decode(&sent.record), decode(&record))
             {
-                let rejected = rejected_values(&mine, &theirs);
+                let rejected = rejected_values(&local, &remote);
                 exchange.must_repeat |= !rejected.is_empty();
                 cx.replica
-                    .queue_check(vnode, sent.bucket, &sent.key, &rejected);
+                    .queue_missing_value_check(vnode, sent.bucket, &sent.key, &rejected);
             }
-            let at = (sent.bucket, sent.key.clone());
-            let theirs = KeyRecord { record, ..sent };
-            let mut merged = cx.reconcile(vnode, &theirs, MergeSource::OwnExchange);
-            if let Some(removed) = exchange.removed.remove(&at).filter(|_| merged.is_ok()) {
+            let bucket_key = (sent.bucket, sent.key.clone());
+            let remote = KeyRecord { record, ..sent };
+            let mut merged = cx.reconcile(vnode, &remote, MergeSource::OwnExchange);
+            let removed = exchange.removed.remove(&bucket_key);
+            if merged.is_ok()
+                && let Some(removed) = removed
+            {
                 let removal = KeyRecord {
                     record: Record::from_parts(Vec::new(), removed).encode(),
-                    ..theirs
+                    ..remote
                 };
                 merged = cx.reconcile(vnode, &removal, MergeSource::OwnExchange);
             }
             match merged {
-                Ok((ours, changed)) => {
+                Ok((local, changed)) => {
                     // If a value has to wait for a missing-value check, the replicas are not equal.
                     if !exchange.adopts
                         && exchange.seen.is_some()
-                        && let (Ok(theirs), Ok(ours)) = (decode(&theirs.record), decode(&ours))
-                        && !rejected_values(&theirs, &ours).is_empty()
+                        && let (Ok(remote), Ok(local)) = (decode(&remote.record), decode(&local))
+                        && !rejected_values(&remote, &local).is_empty()
                     {
                         exchange.seen = None;
                     }
-                    units = units.saturating_sub(KEY_UNITS + cost(&theirs.record) + cost(&ours));
+                    units = units.saturating_sub(KEY_UNITS + cost(&remote.record) + cost(&local));
                     exchange.cost.keys += 1;
                     exchange.learned |= changed;
                     cx.emit(Event::KeyReconciled);
@@ -165,10 +167,12 @@ impl AntiEntropy {
     }
 }
 
-/// The live values of the sent record that its receiver rejected. `merged` is the receiver's record
-/// afterwards.
+/// Returns the live values in `sent` that the receiver rejected. `merged` is the receiver's record
+/// after the merge.
 fn rejected_values(sent: &Record, merged: &Record) -> Vec<Dot> {
-    let sent = sent.live().iter().map(|s| s.range.dot);
-    let is_known = |dot: &Dot| merged.tombstones().contains(*dot) || merged.find(*dot).is_some();
-    sent.filter(|dot| !is_known(dot)).collect()
+    sent.live()
+        .iter()
+        .map(|value| value.range.dot)
+        .filter(|dot| !merged.tombstones().contains(*dot) && merged.find(*dot).is_none())
+        .collect()
 }

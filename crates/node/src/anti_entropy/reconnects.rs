@@ -1,5 +1,5 @@
-//! Tracks the comparisons that follow a reconnect, so that the status can tell when a restarted or
-//! partitioned node has caught up. No replication decision depends on this.
+//! Tracks the comparisons that follow a reconnect, so that the status report can show when a
+//! restarted or partitioned node has caught up. No replication decision depends on this.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ impl ReconnectedPairs {
         self.0.remove(&pair);
     }
 
-    /// Forgets the pairs that a layout change has ended.
+    /// Drops the pairs that no longer exist after a layout change.
     pub(crate) fn retain(&mut self, pairs: &BTreeSet<VnodePeer>) {
         self.0.retain(|pair| pairs.contains(pair));
     }
@@ -46,7 +46,8 @@ impl ReconnectedPairs {
             .count()
     }
 
-    /// A vnode catches up with every reachable replica in its region, and with one in each other.
+    /// Whether a vnode has yet to sync with any reachable replica in its own region, or with at
+    /// least one in each remote region.
     fn is_catching_up(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
         let mut is_region_pending: BTreeMap<&str, bool> = BTreeMap::new();
         for peer in cx.primaries(vnode) {

@@ -1,9 +1,10 @@
 //! Root hash comparison: finds the vnodes that need anti-entropy. In one message, two nodes compare
 //! the roots of all Merkle trees that they share.
 //!
-//! Only vnodes whose roots differ are exchanged. A vnode that recovers, is being bootstrapped or
-//! handed over, or has remains of purged tombstones (`replica::deletion::residual_tombstones`), is
-//! exchanged in any case, because it needs more than the values that differ.
+//! Normally only vnodes whose roots differ are exchanged. A vnode that is recovering, bootstrapping
+//! or being handed over, or that has residual tombstones
+//! (`replica::deletion::residual_tombstones`), is always exchanged, because it needs more than the
+//! divergent values.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,15 +20,15 @@ use crate::context::pending_requests::RequestPurpose;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The pause after a node did not respond.
+/// The delay before retrying a comparison that got no response.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The comparisons of this node, at most one with each other node.
+/// This node's queued and running root comparisons. At most one runs per peer.
 #[derive(Debug, Default)]
 pub(crate) struct RootComparisonTable {
     /// The vnodes to compare as soon as possible, by node.
     due: SmallMap<NodeId, BTreeSet<VnodeId>>,
-    /// The comparisons under way, by node.
+    /// The running comparisons, by peer.
     in_progress: SmallMap<NodeId, RootComparison>,
     /// When to try again after a failure.
     retry_at: Option<Time>,
@@ -36,22 +37,22 @@ pub(crate) struct RootComparisonTable {
 #[derive(Debug)]
 struct RootComparison {
     began: Time,
-    /// Ascending.
+    /// The vnodes being compared, in ascending order.
     vnodes: Vec<VnodeId>,
     responses: SmallMap<NodeId, Vec<Option<u128>>>,
 }
 
 impl RootComparisonTable {
-    /// Schedules the pairs in `all` that `which` selects. Pairs that were due before stay due if
-    /// `all` contains them.
+    /// Queues the `pairs` that match `is_selected`. Pairs that were already queued remain so only
+    /// if they are in `pairs`.
     pub(crate) fn queue_all(
         &mut self,
-        mut all: BTreeSet<(VnodeId, NodeId)>,
-        which: impl Fn(VnodeId, NodeId) -> bool,
+        mut pairs: BTreeSet<(VnodeId, NodeId)>,
+        is_selected: impl Fn(VnodeId, NodeId) -> bool,
     ) {
-        all.retain(|pair| self.is_queued(*pair) || which(pair.0, pair.1));
+        pairs.retain(|pair| self.is_queued(*pair) || is_selected(pair.0, pair.1));
         self.due = SmallMap::new();
-        self.extend(all);
+        self.extend(pairs);
     }
 
     /// Schedules one pair.
@@ -61,7 +62,9 @@ impl RootComparisonTable {
     }
 
     fn extend(&mut self, pairs: impl IntoIterator<Item = VnodePeer>) {
-        pairs.into_iter().for_each(|pair| self.queue(pair));
+        for pair in pairs {
+            self.queue(pair);
+        }
     }
 
     fn is_queued(&self, pair: VnodePeer) -> bool {
@@ -73,22 +76,30 @@ impl RootComparisonTable {
         self.due.values().any(|due| !due.is_empty())
     }
 
-    /// Whether a vnode is being compared with one of these nodes, or will be as soon as possible.
-    pub(crate) fn is_due(&self, vnode: VnodeId, with: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether a comparison of `vnode` is queued or running with a peer that matches `is_peer`.
+    pub(crate) fn has_pending_comparison(
+        &self,
+        vnode: VnodeId,
+        is_peer: impl Fn(NodeId) -> bool,
+    ) -> bool {
         let mut nodes = self.due.keys().chain(self.in_progress.keys());
-        nodes.any(|node| self.contains((vnode, *node)) && with(*node))
+        nodes.any(|node| self.contains((vnode, *node)) && is_peer(*node))
     }
 
-    /// Whether a pair is being compared, or will be as soon as possible.
+    /// Whether a comparison of this pair is queued or running.
     pub(crate) fn contains(&self, pair: VnodePeer) -> bool {
         let (vnode, node) = pair;
         let in_progress = self.in_progress.get(&node);
         self.is_queued(pair)
-            || in_progress.is_some_and(|of| of.vnodes.binary_search(&vnode).is_ok())
+            || in_progress.is_some_and(|comparison| comparison.vnodes.binary_search(&vnode).is_ok())
     }
 
     pub(crate) fn retry_at(&self) -> Option<Time> {
-        self.retry_at.filter(|_| self.has_queued())
+        if self.has_queued() {
+            self.retry_at
+        } else {
+            None
+        }
     }
 }
 
@@ -102,22 +113,24 @@ impl AntiEntropy {
             return;
         }
         roots.retry_at = None;
-        let nodes = Vec::from_iter(roots.due.keys().copied());
+        let nodes: Vec<_> = roots.due.keys().copied().collect();
         for node in nodes {
             if !cx.is_up(node) || self.roots.in_progress.contains_key(&node) {
                 continue;
             }
             let due = self.roots.due.entry(node).or_default();
-            let mut vnodes = Vec::from_iter(std::iter::from_fn(|| due.pop_first()).take(ROOTS_MAX));
+            let mut vnodes: Vec<_> = std::iter::from_fn(|| due.pop_first())
+                .take(ROOTS_MAX)
+                .collect();
             vnodes.retain(|vnode| {
-                let is_exchanged = !cx.replica.is_complete(*vnode)
-                    || cx.replica.is_to_compare_residual(*vnode, node)
+                let needs_exchange = !cx.replica.is_complete(*vnode)
+                    || cx.replica.needs_residual_comparison(*vnode, node)
                     || cx.missing_sources(*vnode).contains(&node)
                     || self.final_syncs.contains(&(*vnode, node));
-                if is_exchanged {
+                if needs_exchange {
                     self.queue_exchange((*vnode, node), false);
                 }
-                !is_exchanged
+                !needs_exchange
             });
             if !vnodes.is_empty() {
                 self.request_roots(cx, node, vnodes);
@@ -132,8 +145,7 @@ impl AntiEntropy {
             vnodes,
             responses: SmallMap::new(),
         };
-        let roots = &mut self.roots;
-        roots.in_progress.insert(peer, comparison);
+        self.roots.in_progress.insert(peer, comparison);
         self.charge_for_roots(cx, request.bytes());
         for node in [cx.config.me, peer] {
             cx.request_maintenance(node, request.clone(), RequestPurpose::Roots(peer));
@@ -141,11 +153,11 @@ impl AntiEntropy {
     }
 
     fn charge_for_roots(&mut self, cx: &mut NodeContext, bytes: u64) {
-        self.pay(cx, None, bytes);
+        self.charge_budget(cx, None, bytes);
         self.totals.bytes += bytes;
     }
 
-    /// Handles the roots of one side. `reply` is `None` if it did not send them.
+    /// Handles the root hashes from either side. `reply` is `None` if the request failed.
     pub(crate) fn on_roots_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -154,7 +166,9 @@ impl AntiEntropy {
         reply: Option<MaintenanceReply>,
     ) {
         let now = cx.now;
-        if let Some(reply) = reply.as_ref().filter(|_| from == peer) {
+        if from == peer
+            && let Some(reply) = &reply
+        {
             self.charge_for_roots(cx, reply.bytes());
         }
         let in_progress = &mut self.roots.in_progress;
@@ -169,44 +183,45 @@ impl AntiEntropy {
             _ => return self.retry_comparison(cx, peer, comparison),
         }
         let responses = &comparison.responses;
-        let (Some(mine), Some(theirs)) = (responses.get(&cx.config.me), responses.get(&peer))
+        let (Some(local_roots), Some(remote_roots)) =
+            (responses.get(&cx.config.me), responses.get(&peer))
         else {
             in_progress.insert(peer, comparison);
             return;
         };
         self.totals.rounds += 1;
-        let both = mine.iter().zip(theirs);
-        for (vnode, (mine, theirs)) in comparison.vnodes.iter().zip(both) {
-            if mine.is_some() && mine == theirs {
+        let root_pairs = local_roots.iter().zip(remote_roots);
+        for (vnode, (local, remote)) in comparison.vnodes.iter().zip(root_pairs) {
+            if local.is_some() && local == remote {
                 self.totals.add(RepairSummary {
                     exchanges: 1,
                     ..RepairSummary::default()
                 });
-                self.found_equal(cx, *vnode, peer, comparison.began);
+                self.record_in_sync(cx, *vnode, peer, comparison.began);
                 cx.emit(Event::ExchangeCompleted);
             } else {
-                // If one side could not send its root, the exchange asks for it again.
+                // If either side could not send its root, the exchange requests it again.
                 let pair = (*vnode, peer);
-                let difference = mine.zip(*theirs).map(|(a, b)| a.wrapping_sub(b));
-                if !difference.is_some_and(|by| self.routine.schedules_recheck(now, pair, by)) {
+                let difference = local.zip(*remote).map(|(a, b)| a.wrapping_sub(b));
+                if !difference.is_some_and(|difference| {
+                    self.routine.try_schedule_recheck(now, pair, difference)
+                }) {
                     self.queue_exchange(pair, difference.is_some());
                 }
             }
         }
-        self.check_soon(now);
+        self.schedule_check(now);
     }
 
     fn retry_comparison(&mut self, cx: &mut NodeContext, peer: NodeId, comparison: RootComparison) {
         let now = cx.now;
         cx.forget_requests(&RequestPurpose::Roots(peer));
         let pairs = comparison.vnodes.into_iter().map(|vnode| (vnode, peer));
-        let roots = &mut self.roots;
-        roots.extend(pairs);
-        roots.retry_at = Some(now.after(RETRY_DELAY));
+        self.roots.extend(pairs);
+        self.roots.retry_at = Some(now.after(RETRY_DELAY));
     }
 
-    /// Starts the comparisons under way again, because the layouts have changed
-    /// or this node has lost state.
+    /// Requeues the running comparisons after a layout change or a local state loss.
     pub(crate) fn restart_comparisons(
         &mut self,
         cx: &mut NodeContext,
@@ -215,8 +230,7 @@ impl AntiEntropy {
         let in_progress = std::mem::take(&mut self.roots.in_progress);
         for (peer, comparison) in in_progress {
             cx.forget_requests(&RequestPurpose::Roots(peer));
-            let vnodes = comparison.vnodes.into_iter();
-            let due = vnodes.map(|vnode| (vnode, peer));
+            let due = comparison.vnodes.into_iter().map(|vnode| (vnode, peer));
             self.roots.extend(due);
         }
         for (node, due) in &mut self.roots.due {

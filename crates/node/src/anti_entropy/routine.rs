@@ -1,11 +1,11 @@
 //! Routine anti-entropy: the periodic comparison of replicas that are not known to lack data.
 //!
-//! Two replicas take their roots at different moments, so writes in flight make equal replicas look
-//! different. An exchange would only chase these writes. So the roots of a routine pair are
-//! compared again, and the pair exchanges only if its difference persists.
+//! Two replicas read their roots at different moments, so in-flight writes make equal replicas look
+//! different, and an exchange would only resend those writes. The roots of a routine pair are
+//! therefore rechecked, and the pair exchanges only if the difference persists.
 //!
-//! *Invariant:* a pair stops being routine when it is scheduled for any other reason. So neither
-//! these comparisons nor an overloaded node delay work that restores redundancy.
+//! *Invariant:* a pair stops being routine when it is scheduled for any other reason, so neither
+//! rechecks nor an overloaded node delay work that restores redundancy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use quorate_ring::NodeId;
 
 use crate::time::Time;
 
-/// The pause between two comparisons of a pair. Most writes in flight arrive within it.
+/// The delay between two comparisons of a pair. Most in-flight writes arrive within it.
 const PAUSE: Duration = Duration::from_millis(500);
-/// A pair exchanges after this many comparisons in a row that differ, because writes in flight may
-/// hide a lasting difference.
+/// A pair exchanges after this many consecutive mismatches, because in-flight writes may mask a
+/// persistent difference.
 const COMPARISONS_MAX: u32 = 16;
 
 pub(crate) type VnodePeer = (VnodeId, NodeId);
@@ -37,7 +37,7 @@ struct RecheckState {
     /// The difference of the last roots. Roots are sums, so a write that both sides have does not
     /// change it.
     difference: Option<u128>,
-    /// An earlier comparison does not count.
+    /// Comparisons before this time do not count.
     counts_from: Time,
     is_waiting: bool,
 }
@@ -59,27 +59,28 @@ impl RecheckSchedule {
         self.pairs.retain(|pair, _| is_kept(*pair));
     }
 
-    /// Records that the roots of a pair differ. Returns whether it is compared again before it
-    /// exchanges.
-    pub(crate) fn schedules_recheck(
+    /// Records that a pair's roots differ. Returns whether a recheck was scheduled instead of an
+    /// exchange.
+    pub(crate) fn try_schedule_recheck(
         &mut self,
         now: Time,
         pair: VnodePeer,
         difference: u128,
     ) -> bool {
-        let Some(so_far) = self.pairs.get_mut(&pair) else {
+        let Some(state) = self.pairs.get_mut(&pair) else {
             return false;
         };
-        so_far.is_waiting = true;
-        if now >= so_far.counts_from {
-            (so_far.count, so_far.counts_from) = (so_far.count + 1, now.after(PAUSE));
-            let has_changed = so_far.difference.replace(difference) != Some(difference);
-            so_far.is_waiting = has_changed && so_far.count < COMPARISONS_MAX;
+        state.is_waiting = true;
+        if now >= state.counts_from {
+            state.count += 1;
+            state.counts_from = now.after(PAUSE);
+            let has_changed = state.difference.replace(difference) != Some(difference);
+            state.is_waiting = has_changed && state.count < COMPARISONS_MAX;
         }
-        if so_far.is_waiting {
+        if state.is_waiting {
             self.next_at.get_or_insert(now.after(PAUSE));
         }
-        so_far.is_waiting
+        state.is_waiting
     }
 
     pub(crate) fn next_at(&self) -> Option<Time> {
@@ -91,9 +92,9 @@ impl RecheckSchedule {
         if self.next_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
         }
-        let pairs = self.pairs.iter_mut();
-        let due =
-            pairs.filter_map(|(pair, of)| std::mem::take(&mut of.is_waiting).then_some(*pair));
-        due.collect()
+        self.pairs
+            .iter_mut()
+            .filter_map(|(pair, state)| std::mem::take(&mut state.is_waiting).then_some(*pair))
+            .collect()
     }
 }

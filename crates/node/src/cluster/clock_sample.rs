@@ -1,7 +1,7 @@
 //! Bounds a peer's wall clock by a round trip, as in Cristian's algorithm (1989).
 //!
 //! The peer reads its clock between the request and the reply. Any delay only widens the bounds,
-//! so it can hide skew, but cannot fake it.
+//! so it can hide skew but never causes a false positive.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -19,8 +19,8 @@ pub(crate) struct ClockSample {
 }
 
 impl ClockSample {
-    /// Compares the peer's clock with the local one, which shows `local_ms` at `now`. They count as
-    /// equal unless they certainly differ by `threshold` or more.
+    /// Compares the peer's clock with the local one, which reads `local_ms` at `now`. Returns
+    /// `Equal` unless they provably differ by at least `threshold`.
     pub(crate) fn compare(&self, now: Time, local_ms: u64, threshold: Duration) -> Ordering {
         let local = Duration::from_millis(local_ms);
         let reading = Duration::from_millis(self.clock_ms);

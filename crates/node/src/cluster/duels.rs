@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The minimum time for which a proposer passes on its requests after a duel.
+/// The minimum time for which a proposer forwards its requests after a duel.
 const DUEL_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 #[derive(Debug, Default)]
@@ -44,20 +44,24 @@ impl DuelTracker {
         backoff.unreachable = unreachable;
     }
 
-    /// Whether the minimum time of a backoff is still running.
-    pub(crate) fn is_recent(&self, vnode: VnodeId, now: Time) -> bool {
-        self.backoffs.get(&vnode).is_some_and(|it| it.until > now)
+    /// Whether the vnode's minimum backoff period has yet to elapse.
+    pub(crate) fn is_backing_off(&self, vnode: VnodeId, now: Time) -> bool {
+        self.backoffs
+            .get(&vnode)
+            .is_some_and(|backoff| backoff.until > now)
     }
 
     /// Whether a duel has resumed after a backoff.
     pub(crate) fn is_recurring(&self, vnode: VnodeId) -> bool {
-        self.backoffs.get(&vnode).is_some_and(|it| it.duels > 1)
+        self.backoffs
+            .get(&vnode)
+            .is_some_and(|backoff| backoff.duels > 1)
     }
 
     /// Ends the backoffs that the loss of this peer may have caused.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) {
         self.backoffs
-            .retain(|_, it| !it.unreachable.contains(&node));
+            .retain(|_, backoff| !backoff.unreachable.contains(&node));
     }
 
     /// Ends all backoffs, because the peers and preference lists may have changed.

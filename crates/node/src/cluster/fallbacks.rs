@@ -6,20 +6,20 @@ use quorate_ring::NodeId;
 use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
 use crate::small_map::SmallMap;
 
-/// Chooses the best fallback for a primary: the next one in the order of the preference list.
-/// Fallbacks in the primary's region come first.
-pub(crate) fn choose(
+/// Chooses the next usable fallback in preference list order, preferring the primary's region.
+pub(crate) fn choose_fallback(
     fallbacks: &[ReplicaNode],
     primary: ReplicaNode,
     usable: impl Fn(NodeId) -> bool,
 ) -> Option<ReplicaNode> {
-    let usable = fallbacks.iter().filter(|fallback| usable(fallback.node));
-    usable
+    fallbacks
+        .iter()
+        .filter(|fallback| usable(fallback.node))
         .min_by_key(|fallback| fallback.region != primary.region)
         .copied()
 }
 
-/// The fallbacks that one request has asked, each with the primary that it replaces.
+/// The fallbacks that one request has contacted, each with the primary that it replaces.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FallbackAssignments {
     /// Maps a fallback to its primary, and to whether both are in the same region.
@@ -38,7 +38,7 @@ impl FallbackAssignments {
         self.places.remove(&fallback).is_some()
     }
 
-    /// Whether this node is a fallback in the request.
+    /// Whether `node` acts as a fallback in this request.
     pub(crate) fn has(&self, node: NodeId) -> bool {
         self.places.contains_key(&node)
     }
@@ -53,12 +53,18 @@ impl FallbackAssignments {
         self.places.keys().copied()
     }
 
-    /// The fallbacks that replace this primary. If `regional` is true, only those in the primary's
-    /// region, because a quorum of one region counts no others.
-    pub(crate) fn of(&self, primary: NodeId, regional: bool) -> impl Iterator<Item = NodeId> {
-        let places = self.places.iter();
-        places
-            .filter(move |(_, (of, same))| *of == primary && (*same || !regional))
+    /// Returns the fallbacks that replace `primary`. If `regional` is set, returns only those in
+    /// the primary's region, because a per-region quorum counts no others.
+    pub(crate) fn replacing(
+        &self,
+        primary: NodeId,
+        regional: bool,
+    ) -> impl Iterator<Item = NodeId> {
+        self.places
+            .iter()
+            .filter(move |(_, (replaced, same_region))| {
+                *replaced == primary && (*same_region || !regional)
+            })
             .map(|(fallback, _)| *fallback)
     }
 
@@ -66,12 +72,12 @@ impl FallbackAssignments {
     pub(crate) fn quorum_state(
         &self,
         needed: &QuorumSpec,
-        yes: impl Fn(NodeId) -> bool,
-        no: impl Fn(NodeId) -> bool,
+        succeeded: impl Fn(NodeId) -> bool,
+        failed: impl Fn(NodeId) -> bool,
     ) -> QuorumState {
         needed.quorum_state_by_region(
-            |node, regional| yes(node) || self.of(node, regional).any(&yes),
-            |node, regional| no(node) && self.of(node, regional).all(&no),
+            |node, regional| succeeded(node) || self.replacing(node, regional).any(&succeeded),
+            |node, regional| failed(node) && self.replacing(node, regional).all(&failed),
         )
     }
 }
@@ -90,15 +96,16 @@ mod tests {
         }
     }
 
-    fn needed(quorum: Quorum, replicas: &[ReplicaNode]) -> QuorumSpec {
+    fn write_quorum(quorum: Quorum, replicas: &[ReplicaNode]) -> QuorumSpec {
         QuorumSpec::new("w", quorum, replicas, 1, false).expect("a valid quorum")
     }
 
     #[test]
     fn fallbacks_of_the_same_region_come_first() {
         let fallbacks = [replica(3, 2), replica(4, 1), replica(5, 1)];
-        let chosen = |not: &[u64]| {
-            choose(&fallbacks, replica(0, 1), |n| !not.contains(&n.0)).map(|s| s.node.0)
+        let chosen = |excluded: &[u64]| {
+            choose_fallback(&fallbacks, replica(0, 1), |n| !excluded.contains(&n.0))
+                .map(|s| s.node.0)
         };
         assert_eq!(chosen(&[]), Some(4));
         assert_eq!(chosen(&[4]), Some(5));
@@ -112,16 +119,20 @@ mod tests {
         let mut chosen = FallbackAssignments::default();
         chosen.add(replica(3, 1), replicas[0]);
         chosen.add(replica(4, 2), replicas[1]);
-        let state = |quorum, yes: &[u64], no: &[u64]| {
-            let needed = needed(quorum, &replicas);
-            chosen.quorum_state(&needed, |n| yes.contains(&n.0), |n| no.contains(&n.0))
+        let state = |quorum, succeeded: &[u64], failed: &[u64]| {
+            let needed = write_quorum(quorum, &replicas);
+            chosen.quorum_state(
+                &needed,
+                |n| succeeded.contains(&n.0),
+                |n| failed.contains(&n.0),
+            )
         };
-        // Nodes 0 and 3 fill the same place.
+        // Node 3 stands in for node 0, so they count as one replica.
         assert_eq!(state(Quorum::Majority, &[0, 3], &[]), QuorumState::Pending);
         assert_eq!(state(Quorum::Majority, &[3, 4], &[]), QuorumState::Reached);
         assert_eq!(state(Quorum::Local, &[3, 4], &[0, 1]), QuorumState::Pending);
         assert_eq!(state(Quorum::Local, &[3, 2], &[0, 1]), QuorumState::Reached);
-        // A place is lost when its primary and the fallback for it are lost.
+        // A replica counts as failed only once both the primary and its fallback have failed.
         assert_eq!(state(Quorum::All, &[], &[0]), QuorumState::Pending);
         assert_eq!(state(Quorum::All, &[], &[0, 3]), QuorumState::Unreachable);
         assert_eq!(

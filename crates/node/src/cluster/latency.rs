@@ -4,23 +4,23 @@
 //! For each node and kind of request (`RpcKind`), this module estimates how long a response takes.
 //! The estimate is a smoothed mean and a smoothed mean deviation in whole microseconds, as in TCP
 //! (Jacobson 1988, RFC 6298). The *expected time* of a node is its mean plus four deviations,
-//! within bounds. About 95 to 99 of 100 responses take less. Other databases use a decaying peak
-//! instead. But that says nothing about the tail, and one stalled sync would rank a node last for
+//! within bounds, which covers about 95 to 99 % of responses. Other databases use a decaying peak
+//! instead, but that says nothing about the tail, and one stalled sync would rank a node last for
 //! many seconds.
 //!
-//! A stopped node sends no responses, so its estimate does not change. It might stay the fastest
-//! node until its connection is closed. So outstanding responses count too. A node is
+//! A stopped node sends no responses, so its estimate would not change, and it could remain the
+//! fastest node until its connection closes. Outstanding responses therefore count too. A node is
 //! *unresponsive* if a response is outstanding and the node has sent nothing for longer than its
 //! expected time. Unresponsive nodes are ranked last, until they send a response.
 //!
-//! For each node and kind of request, only one request at a time is measured, as TCP measures one
-//! segment per round trip. So this needs no table of all requests under way. Late responses are
-//! measured too, even if their requests have ended.
+//! Only one request at a time is timed per node and request kind, as TCP times one segment per
+//! round trip, so no table of in-flight requests is needed. Late responses are measured too, even
+//! if their requests have completed.
 //!
-//! Only nodes that are asked can be measured. So a node that is no longer ranked first is *probed*
-//! now and then, see `hedging`. Probes are reads, so they do not measure how fast a node
-//! coordinates requests. That estimate expires after a while without requests, and the next request
-//! measures it again. An outstanding response also expires, because it may have been lost.
+//! Only nodes that receive requests can be measured, so a node that no longer ranks first is
+//! *probed* periodically (see `hedging`). Probes are reads, and do not measure how fast a node
+//! coordinates requests. That estimate expires when idle, and the next request measures it again.
+//! An outstanding response also expires, because it may have been lost.
 
 use std::time::Duration;
 
@@ -36,14 +36,14 @@ use crate::time::Time;
 /// ranked as slow for half a minute.
 const STALE_AFTER: Duration = Duration::from_secs(1);
 /// A timed request without a response counts as lost after this time, and another one is timed.
-const TIMED_AT_MOST: Duration = Duration::from_secs(2);
-/// After so much time without a new request, outstanding responses are forgotten, and so are
-/// estimates that probes do not renew. The next request then asks the node again, and may have to
-/// wait for it. That must be rare, because the request may be a write, and writes are not hedged.
+const TIMING_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this long without a new request, outstanding responses expire, as do estimates that probes
+/// do not renew. The next request then tries the node again, and may have to wait for it. That must
+/// be rare, because the request may be a write, and writes are not hedged.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// A node is *slow* if its mean is more than `SLOW_FACTOR` times the best mean plus
-/// `SLOW_SLACK_US`. Slow nodes are ranked after prompt ones, even if they are closer. Below this
-/// limit, a node in the same zone is still the better one to ask.
+/// `SLOW_SLACK_US`. Slow nodes rank after responsive ones, even if they are closer. Below this
+/// threshold, a node in the same zone is still preferred.
 const SLOW_FACTOR: u64 = 4;
 const SLOW_SLACK_US: u64 = 2_000;
 
@@ -51,20 +51,20 @@ const SLOW_SLACK_US: u64 = 2_000;
 /// waits for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RpcKind {
-    /// To return its data of a key.
+    /// Read a key from the peer's replica.
     Read = 0,
-    /// To store a write.
+    /// Store a write on the peer's replica.
     Write = 1,
-    /// To coordinate a read.
+    /// Coordinate a forwarded read.
     ForwardedRead = 2,
-    /// To coordinate a write.
+    /// Coordinate a forwarded write.
     ForwardedWrite = 3,
 }
 
-/// The number of kinds.
+/// The number of [`RpcKind`] variants.
 const RPC_KINDS: usize = 4;
 
-/// Where another node is, seen from this one. The best comes first.
+/// The network distance to another node, ordered from nearest to farthest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Distance {
     SameZone,
@@ -86,7 +86,7 @@ impl Distance {
     }
 }
 
-/// How well a node responds now, the best first.
+/// A peer's current responsiveness, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum PeerResponsiveness {
     Responsive,
@@ -103,9 +103,9 @@ struct LatencyEstimate {
     deviation_us: u64,
     /// When the last sample was taken, if there is one.
     sampled_at: Option<Time>,
-    /// Since when a response is outstanding and the node has sent none.
+    /// Since when the node has been silent with a response outstanding.
     owes_since: Option<Time>,
-    /// When the node was last asked.
+    /// When the last request was sent to the node.
     requested_at: Option<Time>,
     /// The latest request sent, and the latest completed. Ids are increasing.
     last_requested: Option<RequestId>,
@@ -121,43 +121,43 @@ impl LatencyEstimate {
         self.owes_since.get_or_insert(now);
         if self
             .timed
-            .is_none_or(|(_, at)| now.since(at) > TIMED_AT_MOST)
+            .is_none_or(|(_, sent_at)| now.since(sent_at) > TIMING_TIMEOUT)
         {
             self.timed = Some((id, now));
         }
     }
 
-    fn responded(&mut self, now: Time, id: RequestId) {
+    fn record_response(&mut self, now: Time, id: RequestId) {
         if Some(id) > self.last_requested {
-            return; // This answers another kind of request.
+            return; // The response belongs to another request kind.
         }
         self.responded = self.responded.max(Some(id));
-        // The node is alive. So its silence begins again now, even if other responses are
-        // outstanding.
+        // The node is alive, so restart the silence timer, even if other responses are outstanding.
         self.owes_since = (self.last_requested > self.responded).then_some(now);
-        if let Some((_, at)) = self.timed.take_if(|(timed, _)| *timed == id) {
-            self.sample(now, now.since(at));
+        if let Some((_, sent_at)) = self.timed.take_if(|(timed, _)| *timed == id) {
+            self.record_sample(now, now.since(sent_at));
         }
     }
 
-    fn sample(&mut self, now: Time, took: Duration) {
-        let took = took.as_micros() as u64;
-        let (of_mean, of_deviation) = match self.sampled_at.replace(now) {
+    fn record_sample(&mut self, now: Time, latency: Duration) {
+        let latency_us = latency.as_micros() as u64;
+        let (mean_divisor, deviation_divisor) = match self.sampled_at.replace(now) {
             None => {
-                (self.mean_us, self.deviation_us) = (took, took / 2);
+                self.mean_us = latency_us;
+                self.deviation_us = latency_us / 2;
                 return;
             }
-            Some(at) if now.since(at) >= STALE_AFTER => (2, 2),
+            Some(previous) if now.since(previous) >= STALE_AFTER => (2, 2),
             Some(_) => (8, 4),
         };
-        let off = self.mean_us.abs_diff(took);
-        self.deviation_us =
-            self.deviation_us - self.deviation_us / of_deviation + off / of_deviation;
-        self.mean_us = self.mean_us - self.mean_us / of_mean + took / of_mean;
+        let error_us = self.mean_us.abs_diff(latency_us);
+        self.deviation_us = self.deviation_us - self.deviation_us / deviation_divisor
+            + error_us / deviation_divisor;
+        self.mean_us = self.mean_us - self.mean_us / mean_divisor + latency_us / mean_divisor;
     }
 
     /// Stops waiting for an abandoned request.
-    fn abandoned(&mut self, id: RequestId) {
+    fn abandon(&mut self, id: RequestId) {
         self.timed.take_if(|(timed, _)| *timed == id);
         self.responded = self.responded.max(Some(id));
         if self.responded >= self.last_requested {
@@ -166,15 +166,15 @@ impl LatencyEstimate {
     }
 
     /// Stops waiting for all outstanding requests.
-    fn lost(&mut self) {
+    fn abandon_all(&mut self) {
         self.owes_since = None;
         self.timed = None;
         self.responded = self.last_requested;
     }
 
-    /// The expected time: nearly all responses take less. If the node was never measured, it is the
-    /// time after which a read asks all replicas.
-    fn expected(&self, limits: &Limits) -> Duration {
+    /// Returns a latency that nearly all responses stay below. For a node that was never measured,
+    /// this is the timeout after which a read escalates to all replicas.
+    fn expected_latency(&self, limits: &Limits) -> Duration {
         if self.sampled_at.is_none() {
             return limits.read_escalation_timeout;
         }
@@ -184,42 +184,43 @@ impl LatencyEstimate {
 
     fn is_unresponsive(&self, now: Time, limits: &Limits) -> bool {
         let silence = self.owes_since.map(|since| now.since(since));
-        silence.is_some_and(|silence| silence >= self.expected(limits)) && !self.is_forgotten(now)
+        silence.is_some_and(|silence| silence >= self.expected_latency(limits))
+            && !self.is_expired(now)
     }
 
-    /// Whether the last request is so long ago that its result says nothing about now.
-    fn is_forgotten(&self, now: Time) -> bool {
+    /// Whether the last request is too old to reflect the node's current state.
+    fn is_expired(&self, now: Time) -> bool {
         self.requested_at
             .is_none_or(|at| now.since(at) >= FORGET_AFTER)
     }
 }
 
-/// How another node has responded to this one.
+/// Latency and failure statistics for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PeerStats {
     pub(crate) distance: Distance,
     estimates: [LatencyEstimate; RPC_KINDS],
-    /// Set if the node's last response was a rejection because of its own state, such as a failed
-    /// disk. This is when it arrived.
+    /// When the node's last response arrived, if it was a rejection caused by the node's own state,
+    /// such as a failed disk.
     failed_at: Option<Time>,
 }
 
 impl PeerStats {
-    pub(crate) fn at(distance: Distance) -> Self {
+    pub(crate) fn new(distance: Distance) -> Self {
         PeerStats {
             distance,
             ..PeerStats::default()
         }
     }
 
-    /// Records that the node is being asked.
+    /// Records that a request was sent to the node.
     pub(crate) fn on_request(&mut self, now: Time, id: RequestId, kind: RpcKind) {
         self.estimates[kind as usize].on_request(now, id);
     }
 
-    /// Records a response. A rejection also shows that the node is alive. But it is not measured,
-    /// because rejections take less time than other responses.
-    pub(crate) fn responded(&mut self, now: Time, id: RequestId, rejection: Option<&Rejection>) {
+    /// Records a response. A rejection shows that the node is alive, but is not sampled, because
+    /// rejections are faster than other responses.
+    pub(crate) fn on_response(&mut self, now: Time, id: RequestId, rejection: Option<&Rejection>) {
         // A rejection because of the request itself says nothing about the node.
         let failed = matches!(
             rejection,
@@ -230,21 +231,27 @@ impl PeerStats {
             if rejection.is_some() {
                 estimate.timed.take_if(|(timed, _)| *timed == id);
             }
-            estimate.responded(now, id);
+            estimate.record_response(now, id);
         }
     }
 
-    /// Records that the node need not respond to a request any more. If a response is overdue
-    /// already, the node stays unresponsive.
-    pub(crate) fn abandoned(&mut self, now: Time, id: RequestId, kind: RpcKind, limits: &Limits) {
+    /// Stops waiting for the response to a request. If a response is already overdue, the node
+    /// remains unresponsive.
+    pub(crate) fn on_abandoned(
+        &mut self,
+        now: Time,
+        id: RequestId,
+        kind: RpcKind,
+        limits: &Limits,
+    ) {
         let estimate = &mut self.estimates[kind as usize];
         if !estimate.is_unresponsive(now, limits) {
-            estimate.abandoned(id);
+            estimate.abandon(id);
         }
     }
 
     /// Records the reply of a replica.
-    pub(crate) fn replied(&mut self, now: Time, id: RequestId, reply: &ReplicaReply) {
+    pub(crate) fn on_replica_reply(&mut self, now: Time, id: RequestId, reply: &ReplicaReply) {
         match reply {
             ReplicaReply::Digest(_)
             | ReplicaReply::Record(_)
@@ -252,44 +259,46 @@ impl PeerStats {
             | ReplicaReply::Incomplete { .. }
             | ReplicaReply::MissingDependencies(_)
             | ReplicaReply::Merged { .. } => {
-                self.responded(now, id, None);
+                self.on_response(now, id, None);
             }
-            // The node has too many long jobs, such as scans of listings, or too much data waits
-            // for its disk. A rejected scan says nothing about reads and writes. A rejected write
-            // counts as unanswered, so a node with a slow disk is soon asked last.
+            // The node has too many long-running jobs, such as listing scans, or a disk write
+            // backlog. A rejected scan says nothing about reads and writes. A rejected write counts
+            // as unanswered, so a node with a slow disk soon ranks last.
             ReplicaReply::Rejected(Rejection::Overloaded) => {}
-            ReplicaReply::Rejected(rejection) => self.responded(now, id, Some(rejection)),
+            ReplicaReply::Rejected(rejection) => self.on_response(now, id, Some(rejection)),
             _ => {}
         }
     }
 
-    /// The connection to the node ended, or there is a new one. The estimates of its speed stay.
-    pub(crate) fn reconnected(&mut self) {
+    /// Clears outstanding requests when the connection closes or is replaced. Keeps the latency
+    /// estimates.
+    pub(crate) fn on_reconnect(&mut self) {
         self.failed_at = None;
-        self.estimates.iter_mut().for_each(LatencyEstimate::lost);
+        self.estimates
+            .iter_mut()
+            .for_each(LatencyEstimate::abandon_all);
     }
 
-    /// When the node was last asked for a read.
-    pub(crate) fn read_at(&self) -> Option<Time> {
+    /// When the last read request was sent to the node.
+    pub(crate) fn last_read_at(&self) -> Option<Time> {
         self.estimates[RpcKind::Read as usize].requested_at
     }
 
-    pub(crate) fn expected(&self, kind: RpcKind, limits: &Limits) -> Duration {
-        self.estimates[kind as usize].expected(limits)
+    pub(crate) fn expected_latency(&self, kind: RpcKind, limits: &Limits) -> Duration {
+        self.estimates[kind as usize].expected_latency(limits)
     }
 
-    /// The mean time of a response. `None` if it was never measured, or if the estimate has
-    /// expired.
+    /// Returns the mean latency, or `None` if it was never measured or the estimate has expired.
     pub(crate) fn mean_us(&self, now: Time, kind: RpcKind) -> Option<u64> {
         let estimate = &self.estimates[kind as usize];
         let is_probed = matches!(kind, RpcKind::Read);
-        let counts = estimate.sampled_at.is_some() && (is_probed || !estimate.is_forgotten(now));
-        counts.then_some(estimate.mean_us)
+        let is_valid = estimate.sampled_at.is_some() && (is_probed || !estimate.is_expired(now));
+        is_valid.then_some(estimate.mean_us)
     }
 
-    /// Whether the node does not respond now, or rejects because of its own state. Silence in one
-    /// kind of request counts for all kinds. A stopped process does nothing at all, and a disk that
-    /// stalls also delays reads of what was just written.
+    /// Whether a response is overdue, or the node rejects requests because of its own state. An
+    /// overdue response of one kind counts for all kinds, because a stopped process serves nothing,
+    /// and a stalled disk also delays reads of recent writes.
     pub(crate) fn is_unresponsive(&self, now: Time, limits: &Limits) -> bool {
         let failed = self
             .failed_at
@@ -301,7 +310,7 @@ impl PeerStats {
                 .any(|estimate| estimate.is_unresponsive(now, limits))
     }
 
-    /// The responsiveness of the node, if the best node responds in `best_us` on average.
+    /// Classifies the node relative to the fastest node, whose mean latency is `best_us`.
     pub(crate) fn responsiveness(
         &self,
         now: Time,
@@ -334,15 +343,15 @@ mod tests {
         }
     }
 
-    /// A node that has served `asks` requests, one after another, each after `took_us`
-    /// microseconds. Also returns the time after that.
-    fn with_history(asks: u64, took_us: u64) -> (PeerStats, Time) {
+    /// Returns the statistics of a node that has served `requests` sequential requests with a
+    /// latency of `latency_us` each, and the time of the last response.
+    fn with_history(requests: u64, latency_us: u64) -> (PeerStats, Time) {
         let mut stats = PeerStats::default();
         let mut now = Time(1_000_000);
-        for id in 1..=asks {
+        for id in 1..=requests {
             stats.on_request(now, RequestId(id), READ);
-            now.0 += took_us;
-            stats.responded(now, RequestId(id), None);
+            now.0 += latency_us;
+            stats.on_response(now, RequestId(id), None);
         }
         (stats, now)
     }
@@ -350,26 +359,29 @@ mod tests {
     #[test]
     fn the_expected_latency_follows_the_tail_within_bounds() {
         assert_eq!(
-            PeerStats::default().expected(READ, &limits()),
+            PeerStats::default().expected_latency(READ, &limits()),
             Duration::from_millis(100)
         );
         let (quick, _) = with_history(100, 300);
-        assert_eq!(quick.expected(READ, &limits()), Duration::from_millis(5));
+        assert_eq!(
+            quick.expected_latency(READ, &limits()),
+            Duration::from_millis(5)
+        );
         let (slow, mut now) = with_history(100, 20_000);
-        let steady = slow.expected(READ, &limits()).as_millis();
+        let steady = slow.expected_latency(READ, &limits()).as_millis();
         assert!((19..25).contains(&steady), "{steady}");
         // The same mean, with a longer tail.
         let mut uneven = slow;
         for id in 101..300 {
             uneven.on_request(now, RequestId(id), READ);
             now.0 += if id % 2 == 0 { 5_000 } else { 35_000 };
-            uneven.responded(now, RequestId(id), None);
+            uneven.on_response(now, RequestId(id), None);
         }
-        let tail = uneven.expected(READ, &limits()).as_millis();
+        let tail = uneven.expected_latency(READ, &limits()).as_millis();
         assert!((60..100).contains(&tail), "{tail}");
-        let (hopeless, _) = with_history(3, 900_000);
+        let (very_slow, _) = with_history(3, 900_000);
         assert_eq!(
-            hopeless.expected(READ, &limits()),
+            very_slow.expected_latency(READ, &limits()),
             Duration::from_millis(400)
         );
     }
@@ -383,12 +395,12 @@ mod tests {
         assert!(!stats.is_unresponsive(now, &limits()));
         now.0 += 1;
         assert!(stats.is_unresponsive(now, &limits()));
-        stats.responded(now, RequestId(11), None);
+        stats.on_response(now, RequestId(11), None);
         assert!(!stats.is_unresponsive(now, &limits()), "it is alive");
         // This response has raised the expected time.
         now.0 += 10_000;
         assert!(stats.is_unresponsive(now, &limits()), "it still owes one");
-        stats.responded(now, RequestId(12), None);
+        stats.on_response(now, RequestId(12), None);
         now.0 += 1_000_000;
         assert!(!stats.is_unresponsive(now, &limits()), "it owes nothing");
     }
@@ -398,13 +410,13 @@ mod tests {
         let (mut stats, mut now) = with_history(10, 300);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), READ);
-        stats.responded(now, RequestId(12), None);
-        stats.responded(now, RequestId(11), None);
+        stats.on_response(now, RequestId(12), None);
+        stats.on_response(now, RequestId(11), None);
         // One request gets a digest and then the record.
         stats.on_request(now, RequestId(13), READ);
-        stats.responded(now, RequestId(13), None);
+        stats.on_response(now, RequestId(13), None);
         stats.on_request(now, RequestId(13), READ);
-        stats.responded(now, RequestId(13), None);
+        stats.on_response(now, RequestId(13), None);
         now.0 += 1_000_000;
         assert!(!stats.is_unresponsive(now, &limits()));
     }
@@ -419,7 +431,7 @@ mod tests {
             let id = RequestId(100 + probes);
             stats.on_request(now, id, READ);
             now.0 += 500;
-            stats.responded(now, id, None);
+            stats.on_response(now, id, None);
         }
         assert!(probes <= 7, "{probes} probes");
     }
@@ -432,14 +444,14 @@ mod tests {
         let mean = stats.mean_us(now, READ);
         stats.on_request(now, RequestId(11), READ);
         now.0 += 10;
-        stats.replied(now, RequestId(11), &wrong);
+        stats.on_replica_reply(now, RequestId(11), &wrong);
         assert!(!stats.is_unresponsive(now, &limits()));
         stats.on_request(now, RequestId(12), READ);
-        stats.replied(now, RequestId(12), &disk_failure);
+        stats.on_replica_reply(now, RequestId(12), &disk_failure);
         assert!(stats.is_unresponsive(now, &limits()));
         assert_eq!(stats.mean_us(now, READ), mean);
         stats.on_request(now, RequestId(13), READ);
-        stats.replied(now, RequestId(13), &ReplicaReply::Digest([0; 16]));
+        stats.on_replica_reply(now, RequestId(13), &ReplicaReply::Digest([0; 16]));
         assert!(!stats.is_unresponsive(now, &limits()));
     }
 
@@ -448,9 +460,9 @@ mod tests {
         let (mut stats, mut now) = with_history(10, 9_000);
         stats.on_request(now, RequestId(11), RpcKind::ForwardedWrite);
         now.0 += 500_000;
-        stats.responded(now, RequestId(11), None);
+        stats.on_response(now, RequestId(11), None);
         let overloaded = Some(&Rejection::Overloaded);
-        stats.responded(now, RequestId(12), overloaded);
+        stats.on_response(now, RequestId(12), overloaded);
         stats.on_request(now, RequestId(13), RpcKind::Write);
         let requested_at = now;
         now = requested_at.after(FORGET_AFTER - Duration::from_secs(1));
@@ -468,7 +480,7 @@ mod tests {
         let mean = stats.mean_us(now, READ);
         stats.on_request(now, RequestId(11), READ);
         stats.on_request(now, RequestId(12), RpcKind::Write);
-        stats.reconnected();
+        stats.on_reconnect();
         now.0 += 10_000_000;
         assert!(!stats.is_unresponsive(now, &limits()));
         assert_eq!(stats.mean_us(now, READ), mean);

@@ -1,8 +1,8 @@
 //! The state of a rebalance. A *layout* is one version of the ring. The old and the new layouts are
 //! *live* until the rebalance ends.
 //!
-//! Everything that a node knows about a change stays true. So two nodes merge their knowledge by
-//! union. A node is at one of four stages, which follow from what it knows:
+//! A node's knowledge of a layout change only grows, so two nodes merge their views by union. That
+//! knowledge puts a node in one of four stages:
 //!
 //! - It knows only the old layout.
 //! - It knows a new layout, and is *fenced*: it rejects writes that name only the old one.
@@ -14,13 +14,13 @@
 //! Decision 20 says which layout each request uses at each stage, and why. No stage waits for a
 //! dead node.
 //!
-//! Another layout may be chosen before a change is over. Then no node is bootstrapped for the
-//! overtaken layout any more, and all older layouts retire together. Until then, a write needs a
-//! quorum in each of them.
+//! A new layout may be chosen before a change has finished. Nodes then stop bootstrapping for the
+//! superseded layout, and all older layouts retire together. Until then, a write needs a quorum in
+//! each of them.
 //!
-//! *Invariant:* a node uses what it has learned, and announces it to other nodes, only once it is
-//! on disk. Suppose that a node forgot in a crash that it was fenced. It would accept a write that
-//! names only the old layout. The nodes that have already copied its data would miss this write.
+//! *Invariant:* a node uses and announces new layout state only once it is durable. A node that
+//! forgot in a crash that it was fenced would accept a write that references only the old layout,
+//! and the nodes that have already copied its data would miss this write.
 
 use std::collections::BTreeSet;
 
@@ -37,22 +37,22 @@ pub(crate) struct LayoutView {
     known: LiveLayouts,
     /// The index of the layout that reads use: the latest one whose nodes are all bootstrapped.
     read: usize,
-    /// The same knowledge, with names instead of layouts. It is stored because a name takes long to
-    /// compute, and a node sends the names to all other nodes whenever it learns something.
+    /// `known`, with layout ids in place of layouts. It is cached because ids are expensive to
+    /// compute, and the node broadcasts this summary after every update.
     named: LiveLayoutsSummary,
-    /// A hash of the knowledge. Each commit report carries it.
+    /// A hash of the summary, sent in every commit report.
     digest: u64,
 }
 
-/// Why layouts from another node or from the disk are not accepted.
+/// The reason for rejecting layouts received from a peer or read from disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum LayoutValidationError {
-    /// They belong to another cluster, or have another number of partitions.
+    /// The layouts belong to another cluster, or have a different partition count.
     Foreign,
     /// There are two different layouts with this version, although Paxos should have chosen only
     /// one.
     Split(u64),
-    /// A layout does not follow the one before it.
+    /// A layout is not a valid successor of the previous one.
     Gap,
 }
 
@@ -69,15 +69,14 @@ impl LayoutValidationError {
 
 impl LayoutView {
     pub(crate) fn new(known: LiveLayouts) -> Result<Self, LayoutValidationError> {
-        let befores = known.all();
-        for (before, change) in befores.zip(&known.changes) {
-            follows(before, &change.chosen)?;
+        for (previous, change) in known.all().zip(&known.changes) {
+            check_successor(previous, &change.chosen)?;
         }
         Ok(LayoutView::from_known(known))
     }
 
-    /// One layout, and no change under way.
-    pub(crate) fn only(layout: Layout) -> Self {
+    /// Creates a view of a single layout, with no change in progress.
+    pub(crate) fn single(layout: Layout) -> Self {
         LayoutView::from_known(LiveLayouts {
             current: layout,
             changes: Vec::new(),
@@ -85,29 +84,32 @@ impl LayoutView {
         })
     }
 
-    /// Computes the stage of the change from what is known.
+    /// Builds the view, and retires the old layouts if the latest change has finished.
     fn from_known(mut known: LiveLayouts) -> Self {
-        let is_retired = |change: &&LayoutChange| {
-            let mut all = known.all().flat_map(Layout::nodes).map(|n| n.id);
+        let can_retire = known.change().is_some_and(|change| {
             change.is_complete()
-                && all.all(|n| known.is_dead(n) || change.final_sync_done.contains(&n))
-        };
-        if known.change().filter(is_retired).is_some()
-            && let Some(last) = known.changes.pop()
-        {
+                && known
+                    .all()
+                    .flat_map(Layout::nodes)
+                    .all(|node| known.is_dead(node.id) || change.final_sync_done.contains(&node.id))
+        });
+        if can_retire && let Some(last) = known.changes.pop() {
             known.current = last.chosen.layout;
             known.changes.clear();
         }
         let complete = known.changes.iter().rposition(LayoutChange::is_complete);
-        let named = |change: &LayoutChange| LayoutChangeSummary {
-            to: LayoutId::of(&change.chosen.layout),
-            dead: change.chosen.dead.clone(),
-            bootstrapped: change.bootstrapped.clone(),
-            final_sync_done: change.final_sync_done.clone(),
-        };
         let named = LiveLayoutsSummary {
             current: LayoutId::of(&known.current),
-            changes: known.changes.iter().map(named).collect(),
+            changes: known
+                .changes
+                .iter()
+                .map(|change| LayoutChangeSummary {
+                    to: LayoutId::of(&change.chosen.layout),
+                    dead: change.chosen.dead.clone(),
+                    bootstrapped: change.bootstrapped.clone(),
+                    final_sync_done: change.final_sync_done.clone(),
+                })
+                .collect(),
             throttle: known.throttle,
         };
         let hash = blake3::hash(&named.encode());
@@ -115,29 +117,28 @@ impl LayoutView {
         LayoutView {
             known,
             named,
-            read: complete.map_or(0, |at| at + 1),
+            read: complete.map_or(0, |index| index + 1),
             digest: u64::from_be_bytes(*first.expect("a hash has 32 bytes")),
         }
     }
 
-    /// This knowledge, merged with that of another node.
+    /// Returns this view merged with the layouts received from a peer.
     ///
     /// # Errors
-    /// If the two contradict each other.
+    /// Fails if the two contradict each other.
     pub(crate) fn merged_with(
         &self,
         received: &LiveLayouts,
     ) -> Result<LayoutView, LayoutValidationError> {
-        // The knowledge of the other node may imply that a layout has retired. `new` finds that
-        // out.
+        // The peer's state may imply that a layout has retired, which `new` detects.
         let received = &LayoutView::new(received.clone())?.known;
-        let mine = &self.known;
-        if received.current.cluster() != mine.current.cluster()
-            || received.current.partitions() != mine.current.partitions()
+        let local = &self.known;
+        if received.current.cluster() != local.current.cluster()
+            || received.current.partitions() != local.current.partitions()
         {
             return Err(LayoutValidationError::Foreign);
         }
-        for layout in mine.all() {
+        for layout in local.all() {
             let version = layout.version();
             if received
                 .all()
@@ -146,12 +147,12 @@ impl LayoutView {
                 return Err(LayoutValidationError::Split(version));
             }
         }
-        // The node with the older current layout has missed that a layout has retired. But it may
-        // know a later layout.
-        let (ahead, behind) = if received.current.version() > mine.current.version() {
-            (received, mine)
+        // The node with the older current layout has missed a retirement, but it may still know a
+        // newer layout.
+        let (ahead, behind) = if received.current.version() > local.current.version() {
+            (received, local)
         } else {
-            (mine, received)
+            (local, received)
         };
         let mut merged = ahead.clone();
         for change in &behind.changes {
@@ -167,7 +168,7 @@ impl LayoutView {
                 None => {}
             }
         }
-        merged.throttle = mine.throttle.max(received.throttle);
+        merged.throttle = local.throttle.max(received.throttle);
         Ok(LayoutView::from_known(merged))
     }
 
@@ -188,7 +189,7 @@ impl LayoutView {
         known
     }
 
-    /// The throttle of the bootstrap.
+    /// The rate limit for bootstrap transfers.
     pub(crate) fn throttle(&self) -> BootstrapThrottle {
         self.known.throttle
     }
@@ -221,35 +222,33 @@ impl LayoutView {
         (known.changes != self.known.changes).then_some(known)
     }
 
-    /// Everything that is known.
+    /// Returns the live layouts and the progress of their changes.
     pub(crate) fn known(&self) -> &LiveLayouts {
         &self.known
     }
 
-    /// The same, with names instead of layouts.
-    pub(crate) fn named(&self) -> &LiveLayoutsSummary {
+    /// Returns the summary of the live layouts, with ids in place of layouts.
+    pub(crate) fn summary(&self) -> &LiveLayoutsSummary {
         &self.named
     }
 
-    /// Replaces the layout names that another node has sent with the layouts themselves. `None` if
-    /// this node does not know all of them.
-    pub(crate) fn resolve_names(&self, summary: &LiveLayoutsSummary) -> Option<LiveLayouts> {
-        let names =
+    /// Resolves the layout ids in a peer's summary to full layouts. Returns `None` if any of them
+    /// is unknown to this node.
+    pub(crate) fn resolve_summary(&self, summary: &LiveLayoutsSummary) -> Option<LiveLayouts> {
+        let ids =
             std::iter::once(self.named.current).chain(self.named.changes.iter().map(|c| c.to));
-        let known = names.zip(self.known.all());
-        let current = known
-            .into_iter()
-            .find(|(name, _)| *name == summary.current)?
-            .1;
+        let (_, current) = ids
+            .zip(self.known.all())
+            .find(|(id, _)| *id == summary.current)?;
         let mut changes = Vec::new();
         for change in &summary.changes {
-            let at = self
+            let index = self
                 .named
                 .changes
                 .iter()
                 .position(|c| c.to == change.to && c.dead == change.dead)?;
             changes.push(LayoutChange {
-                chosen: self.known.changes[at].chosen.clone(),
+                chosen: self.known.changes[index].chosen.clone(),
                 bootstrapped: change.bootstrapped.clone(),
                 final_sync_done: change.final_sync_done.clone(),
             });
@@ -261,7 +260,7 @@ impl LayoutView {
         })
     }
 
-    /// A hash of what is known. Equal knowledge gives equal hashes.
+    /// Returns a hash of this view. Equal views have equal digests.
     pub(crate) fn digest(&self) -> u64 {
         self.digest
     }
@@ -271,7 +270,7 @@ impl LayoutView {
         &self.known.current
     }
 
-    /// The change to the latest layout, if one is under way.
+    /// The change to the latest layout, if one is in progress.
     pub(crate) fn change(&self) -> Option<&LayoutChange> {
         self.known.change()
     }
@@ -281,25 +280,25 @@ impl LayoutView {
         self.known.newest()
     }
 
-    /// The version of the latest layout. Each write names it.
+    /// The version of the latest layout, which every write carries.
     pub(crate) fn version(&self) -> u64 {
         self.newest().version()
     }
 
     /// The layout that reads use: the latest one whose nodes are all bootstrapped.
-    pub(crate) fn reading(&self) -> &Layout {
+    pub(crate) fn read_layout(&self) -> &Layout {
         let mut all = self.known.all();
         all.nth(self.read).expect("one of them")
     }
 
-    /// All live layouts, the latest last. A write needs a quorum in each of them.
-    pub(crate) fn writing(&self) -> impl DoubleEndedIterator<Item = &Layout> {
+    /// All live layouts, from oldest to newest. A write needs a quorum in each of them.
+    pub(crate) fn live_layouts(&self) -> impl DoubleEndedIterator<Item = &Layout> {
         self.known.all()
     }
 
-    /// Whether this node may respond to a read that names this layout version.
+    /// Whether this node may serve a read that was routed with this layout version.
     pub(crate) fn may_read(&self, version: u64) -> bool {
-        (self.reading().version()..=self.version()).contains(&version)
+        (self.read_layout().version()..=self.version()).contains(&version)
     }
 
     /// Whether this version belongs to a live layout.
@@ -307,20 +306,24 @@ impl LayoutView {
         (self.known.current.version()..=self.version()).contains(&version)
     }
 
-    /// Whether a node was declared dead. No node asks it anything until the change is over.
+    /// Whether a node was declared dead. A dead node receives no requests for the rest of the
+    /// layout change.
     pub(crate) fn is_dead(&self, node: NodeId) -> bool {
         self.known.is_dead(node)
     }
 
-    /// A node of any live layout.
+    /// Looks up a node in any live layout.
     pub(crate) fn node(&self, id: NodeId) -> Option<&NodeSpec> {
         self.known.node(id)
     }
 
     /// The nodes of all live layouts in ascending order, without nodes that were declared dead.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
-        let all = self.writing().flat_map(|layout| layout.nodes());
-        let all: BTreeSet<NodeId> = all.map(|node| node.id).collect();
+        let all: BTreeSet<NodeId> = self
+            .live_layouts()
+            .flat_map(|layout| layout.nodes())
+            .map(|node| node.id)
+            .collect();
         all.into_iter().filter(|n| !self.is_dead(*n)).collect()
     }
 
@@ -339,21 +342,21 @@ impl LayoutView {
     }
 }
 
-/// Checks the `stored` layouts. At the first start, the disk has none, and the layout that the
-/// driver gave is used. That must be the first layout of the cluster, or a later one that does not
-/// contain this node. With a later one that contains it, this node would believe that it already
-/// has its data.
+/// Validates and loads the `stored` layouts. On first start there are none, and the driver's
+/// `given` layout is used. That must be the cluster's first layout, or a later one without this
+/// node. Otherwise the node would assume that it already holds its data.
 ///
 /// # Errors
-/// A sentence, if the stored layouts are invalid or belong to another cluster, or if the given
-/// layout must not be used.
+/// Fails if the stored layouts are invalid or belong to another cluster, or if `given` must not be
+/// used.
 pub(crate) fn load(
     stored: Option<LiveLayouts>,
     given: Layout,
     me: NodeId,
 ) -> Result<LayoutView, String> {
     let is_later = given.version() > 1 && given.node(me).is_some();
-    let (version, given) = (given.version(), LayoutView::only(given));
+    let version = given.version();
+    let given = LayoutView::single(given);
     let Some(stored) = stored else {
         if is_later {
             return Err(format!(
@@ -363,23 +366,26 @@ pub(crate) fn load(
         }
         return Ok(given);
     };
-    let unsound = |why: LayoutValidationError| format!("invalid stored layouts: {why:?}");
-    let stored = LayoutView::new(stored).map_err(unsound)?;
-    let (ours, theirs) = (stored.current(), given.current());
-    if ours.cluster() != theirs.cluster() || ours.partitions() != theirs.partitions() {
-        return Err(unsound(LayoutValidationError::Foreign));
+    let invalid = |error: LayoutValidationError| format!("invalid stored layouts: {error:?}");
+    let stored = LayoutView::new(stored).map_err(invalid)?;
+    let stored_layout = stored.current();
+    let given_layout = given.current();
+    if stored_layout.cluster() != given_layout.cluster()
+        || stored_layout.partitions() != given_layout.partitions()
+    {
+        return Err(invalid(LayoutValidationError::Foreign));
     }
     Ok(stored)
 }
 
 /// The layout that reads use, as JSON.
 pub(crate) fn describe(layouts: &LayoutView) -> Bytes {
-    let json = serde_json::to_vec(layouts.reading());
+    let json = serde_json::to_vec(layouts.read_layout());
     json.expect("a layout serialises").into()
 }
 
-/// Checks whether a proposed layout may follow the current one.
-pub(crate) fn follows(
+/// Checks that a proposed layout is a valid successor of `current`.
+pub(crate) fn check_successor(
     current: &Layout,
     proposed: &ProposedLayout,
 ) -> Result<(), LayoutValidationError> {
@@ -388,28 +394,29 @@ pub(crate) fn follows(
         return Err(LayoutValidationError::Foreign);
     }
     let is_next = next.version() == current.version() + 1;
-    let are_gone = proposed.dead.iter().all(|n| next.node(*n).is_none());
-    if is_next && are_gone {
+    let excludes_dead = proposed.dead.iter().all(|n| next.node(*n).is_none());
+    if is_next && excludes_dead {
         Ok(())
     } else {
         Err(LayoutValidationError::Gap)
     }
 }
 
-/// Entries of nodes in a layout, for unit tests. Each node has a zone of its own.
+/// Builds node specs for unit tests, with each node in its own zone.
 #[cfg(test)]
-pub(crate) fn specs(ids: impl IntoIterator<Item = u64>) -> Vec<NodeSpec> {
-    let spec = |id: u64| NodeSpec {
-        id: NodeId(id),
-        name: format!("node-{id}"),
-        region: "here".to_owned(),
-        zone: format!("zone-{id}"),
-        weight: 1,
-        quic: format!("node-{id}:1"),
-        http: format!("node-{id}:2"),
-        machine: None,
-    };
-    ids.into_iter().map(spec).collect()
+pub(crate) fn node_specs(ids: impl IntoIterator<Item = u64>) -> Vec<NodeSpec> {
+    ids.into_iter()
+        .map(|id| NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: "here".to_owned(),
+            zone: format!("zone-{id}"),
+            weight: 1,
+            quic: format!("node-{id}:1"),
+            http: format!("node-{id}:2"),
+            machine: None,
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -421,16 +428,16 @@ mod tests {
     fn first() -> Layout {
         let spec = LayoutSpec {
             partitions: 8,
-            ..LayoutSpec::new(1, specs(0..3))
+            ..LayoutSpec::new(1, node_specs(0..3))
         };
         Layout::first(ClusterId(1), spec).expect("a sound layout")
     }
 
     fn change(dead: &[u64]) -> LayoutView {
-        let old = LayoutView::only(first());
+        let old = LayoutView::single(first());
         let ids = (0..4).filter(|n| !dead.contains(n));
         let chosen = ProposedLayout {
-            layout: first().next(specs(ids)).expect("a sound layout"),
+            layout: first().next(node_specs(ids)).expect("a sound layout"),
             dead: dead.iter().map(|n| NodeId(*n)).collect(),
         };
         let next_layouts = old.with_next(chosen);
@@ -452,18 +459,18 @@ mod tests {
     #[test]
     fn a_change_goes_through_its_stages() {
         let new = change(&[]);
-        assert_eq!((new.version(), new.reading().version()), (2, 1));
+        assert_eq!((new.version(), new.read_layout().version()), (2, 1));
         assert!(new.may_read(1) && new.may_read(2));
         let some = new
             .merged_with(&with_progress(&new, &[0, 1, 3], &[]))
             .expect("consistent");
-        assert_eq!(some.reading().version(), 1);
-        // The last node to finish its bootstrap says so. Every node that hears this knows that the
+        assert_eq!(some.read_layout().version(), 1);
+        // The last node reports its bootstrap. Every node that receives the report knows that the
         // change is complete.
         let complete = some
             .merged_with(&with_progress(&new, &[2], &[]))
             .expect("consistent");
-        assert_eq!(complete.reading().version(), 2);
+        assert_eq!(complete.read_layout().version(), 2);
         assert!(!complete.may_read(1) && complete.is_live(1));
         let own = complete
             .with_own_progress(NodeId(0), true, true)
@@ -474,20 +481,21 @@ mod tests {
                 .final_sync_done
                 .contains(&NodeId(0))
         );
-        let retired = complete.merged_with(&with_progress(&complete, &[], &[0, 1, 2, 3]));
-        let retired = retired.expect("consistent");
+        let retired = complete
+            .merged_with(&with_progress(&complete, &[], &[0, 1, 2, 3]))
+            .expect("consistent");
         assert_eq!((retired.current().version(), retired.change()), (2, None));
         assert!(!retired.is_live(1));
-        // A node that is behind learns everything at once, and adds nothing new.
+        // A lagging node catches up in one merge, and its own state changes nothing.
         assert_eq!(new.merged_with(retired.known()), Ok(retired.clone()));
         assert_eq!(retired.merged_with(new.known()), Ok(retired.clone()));
     }
 
-    /// A node that is behind in layouts may know a later throttle, and the other way round.
+    /// A node with older layouts may know a newer throttle, and vice versa.
     #[test]
     fn the_latest_throttle_wins() {
         let new = change(&[]);
-        let old = LayoutView::only(first());
+        let old = LayoutView::single(first());
         let throttled = old
             .merged_with(&old.with_throttle(Some(0)))
             .expect("consistent");
@@ -511,19 +519,22 @@ mod tests {
         assert_eq!(done.expect("consistent").current().version(), 2);
     }
 
-    /// No node bootstraps for the second layout any more. It retires with the first one, once all
-    /// nodes have the data of the third.
+    /// Nodes stop bootstrapping for the second layout. It retires together with the first, once all
+    /// nodes have bootstrapped for the third.
     #[test]
     fn a_newer_change_replaces_one_in_progress() {
         let second = change(&[]);
         let third = ProposedLayout {
-            layout: second.newest().next(specs(0..5)).expect("a sound layout"),
+            layout: second
+                .newest()
+                .next(node_specs(0..5))
+                .expect("a sound layout"),
             dead: BTreeSet::new(),
         };
         let all = second
             .merged_with(&second.with_next(third))
             .expect("it follows");
-        assert_eq!((all.version(), all.reading().version()), (3, 1));
+        assert_eq!((all.version(), all.read_layout().version()), (3, 1));
         assert!(all.may_read(2) && all.is_live(1));
         let own = all
             .with_own_progress(NodeId(0), true, true)
@@ -534,13 +545,13 @@ mod tests {
                 .map(|c| c.bootstrapped.read().len())
                 .eq([0, 1])
         );
-        // All nodes were bootstrapped for the second layout before they heard of the third. Then
-        // reads use the second.
+        // If all nodes bootstrapped for the second layout before they learned of the third, reads
+        // use the second.
         let bootstrapped = second
             .merged_with(&with_progress(&second, &[0, 1, 2, 3], &[]))
             .expect("consistent");
         let merged = all.merged_with(bootstrapped.known()).expect("consistent");
-        assert_eq!((merged.version(), merged.reading().version()), (3, 2));
+        assert_eq!((merged.version(), merged.read_layout().version()), (3, 2));
         assert!(!merged.may_read(1) && merged.is_live(1));
         assert_eq!(bootstrapped.merged_with(all.known()), Ok(merged.clone()));
         // Some nodes may have seen the first layout retire.
@@ -557,27 +568,34 @@ mod tests {
         assert_eq!((done.current().version(), done.change()), (3, None));
     }
 
-    /// A node that does not know all named layouts cannot use the names. It is sent the whole
-    /// layouts.
+    /// A node cannot resolve a summary that refers to an unknown layout, and is sent the full
+    /// layouts instead.
     #[test]
     fn layout_names_are_resolved_only_if_all_are_known() {
-        let old = LayoutView::only(first());
+        let old = LayoutView::single(first());
         let new = change(&[2]);
         let some = new
             .merged_with(&with_progress(&new, &[0, 3], &[]))
             .expect("consistent");
-        assert_eq!(new.resolve_names(some.named()).as_ref(), Some(some.known()));
-        assert_eq!(some.resolve_names(old.named()).as_ref(), Some(old.known()));
-        assert_eq!(old.resolve_names(some.named()), None);
-        // The same version, but another layout.
-        assert_eq!(change(&[]).resolve_names(some.named()), None);
-        let retired = new.merged_with(&with_progress(&new, &[0, 1, 3], &[0, 1, 3]));
-        let retired = retired.expect("consistent");
         assert_eq!(
-            new.resolve_names(retired.named()).as_ref(),
+            new.resolve_summary(some.summary()).as_ref(),
+            Some(some.known())
+        );
+        assert_eq!(
+            some.resolve_summary(old.summary()).as_ref(),
+            Some(old.known())
+        );
+        assert_eq!(old.resolve_summary(some.summary()), None);
+        // The same version, but another layout.
+        assert_eq!(change(&[]).resolve_summary(some.summary()), None);
+        let retired = new
+            .merged_with(&with_progress(&new, &[0, 1, 3], &[0, 1, 3]))
+            .expect("consistent");
+        assert_eq!(
+            new.resolve_summary(retired.summary()).as_ref(),
             Some(retired.known())
         );
-        assert_eq!(retired.resolve_names(new.named()), None);
+        assert_eq!(retired.resolve_summary(new.summary()), None);
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Cluster metadata: the ring layouts in use, the schema (bucket table), and the latencies and wall
-//! clocks of the other nodes. Also the rules that follow from this: which nodes hold a key, and
-//! when a quorum is reached.
+//! clocks of the other nodes. It also holds the rules derived from this metadata: which nodes store
+//! a key, and when a quorum is reached.
 //!
-//! Nothing here sends a message or sets a timer. Callers pass in the time and what they have
-//! learned. `context`, `membership` and `schema` share this knowledge with other nodes.
+//! This module sends no messages and sets no timers. Callers pass in the time and any updates, and
+//! `context`, `membership` and `schema` exchange the metadata with other nodes.
 
 pub(crate) mod buckets;
 pub(crate) mod clock_sample;

@@ -1,6 +1,6 @@
-//! The monitoring topology: the few peers that get a node's commit reports and keep-alives all the
-//! time. All other peers are *idle*. Every node computes the same topology from the layouts, as in
-//! Rapid (Suresh et al., 2018). Decision 55 gives the reasons.
+//! The monitoring topology: the few peers that continuously receive a node's commit reports and
+//! keep-alives. All other peers are *idle*. Every node computes the same topology from the layouts,
+//! as in Rapid (Suresh et al., 2018). Decision 55 gives the reasons.
 //!
 //! The machines of each region form a ring. A node has one *witness* on each of four nearby
 //! machines, and on three machines of each other region. It *monitors* its witnesses in all live
@@ -12,12 +12,12 @@ use quorate_ring::{Layout, NodeId};
 
 use crate::cluster::layouts::LayoutView;
 
-/// The number of witnesses in a node's region. Half of four are two, so a quorum survives one
-/// machine that is down, and another one that has missed reports.
+/// The number of witnesses in a node's own region. A quorum is two of the four, so it tolerates one
+/// machine that is down and another that has missed reports.
 const NEAR: usize = 4;
-/// The number in each other region.
+/// The number of witnesses in each remote region.
 pub(crate) const FAR: usize = 3;
-/// How many machines are considered, so that no zone has most of the witnesses.
+/// The number of nearby machines considered as witnesses, so that no zone holds a majority of them.
 const CANDIDATES: usize = 16;
 
 /// This node's part of the topology. It contains no dead nodes.
@@ -26,50 +26,59 @@ pub(crate) struct HeartbeatTopology {
     /// This node's witnesses in the oldest live layout that contains it.
     witnesses: BTreeSet<NodeId>,
     monitored: BTreeSet<NodeId>,
-    /// For each node: how many nodes of its region monitor it.
+    /// Per node, the number of observers in its own region.
     observers: BTreeMap<NodeId, usize>,
-    /// For each node: how many nodes of other regions do.
+    /// Per node, the number of observers in other regions.
     remote_observers: BTreeMap<NodeId, usize>,
 }
 
 impl HeartbeatTopology {
     pub(crate) fn new(layouts: &LayoutView, me: NodeId) -> Self {
-        let mut own = HeartbeatTopology::default();
+        let mut topology = HeartbeatTopology::default();
         let others = layouts.nodes().into_iter().filter(|node| *node != me);
         if layouts.node(me).is_none() {
-            own.monitored.extend(others.take(NEAR));
+            topology.monitored.extend(others.take(NEAR));
         }
         let is_alive = |node: &NodeId| *node == me || !layouts.is_dead(*node);
-        let (mut near_pairs, mut far_pairs) = (BTreeSet::new(), BTreeSet::new());
-        for layout in layouts.writing().rev() {
-            let rings = Vec::from_iter(layout.regions().map(|name| MachineRing::new(layout, name)));
+        let mut near_pairs = BTreeSet::new();
+        let mut far_pairs = BTreeSet::new();
+        for layout in layouts.live_layouts().rev() {
+            let rings: Vec<_> = layout
+                .regions()
+                .map(|name| MachineRing::new(layout, name))
+                .collect();
             for ring in &rings {
                 for (node, position) in ring.positions().filter(|(node, _)| is_alive(node)) {
-                    let near = ring.witnesses(position);
-                    let near = Vec::from_iter(near.filter(is_alive));
+                    let near: Vec<_> = ring.witnesses(position).filter(is_alive).collect();
                     near_pairs.extend(
                         near.iter()
                             .flat_map(|other| [(node, *other), (*other, node)]),
                     );
-                    let far = rings.iter().filter(|other| !std::ptr::eq(*other, ring));
-                    let far = far.flat_map(|other| other.around(position).take(FAR));
-                    let far = Vec::from_iter(far.map(|(_, node)| node).filter(is_alive));
+                    let far: Vec<_> = rings
+                        .iter()
+                        .filter(|other| !std::ptr::eq(*other, ring))
+                        .flat_map(|other| other.nearest_machines(position).take(FAR))
+                        .map(|(_, node)| node)
+                        .filter(is_alive)
+                        .collect();
                     far_pairs.extend(far.iter().map(|other| (node, *other)));
                     if node == me {
-                        own.witnesses = far.into_iter().chain(near).collect();
-                        own.monitored.extend(&own.witnesses);
+                        topology.witnesses = far.into_iter().chain(near).collect();
+                        topology.monitored.extend(&topology.witnesses);
                     }
                 }
             }
         }
         for (observer, node) in near_pairs {
-            *own.observers.entry(node).or_default() += 1;
-            own.monitored.extend((observer == me).then_some(node));
+            *topology.observers.entry(node).or_default() += 1;
+            if observer == me {
+                topology.monitored.insert(node);
+            }
         }
         for (_, node) in far_pairs {
-            *own.remote_observers.entry(node).or_default() += 1;
+            *topology.remote_observers.entry(node).or_default() += 1;
         }
-        own
+        topology
     }
 
     pub(crate) fn witnesses(&self) -> &BTreeSet<NodeId> {
@@ -84,12 +93,13 @@ impl HeartbeatTopology {
         !self.monitored.contains(&peer)
     }
 
-    /// How many nodes of its region monitor a node. `None` if no node does.
+    /// Returns the number of nodes that monitor `node` from its own region, or `None` if there are
+    /// none.
     pub(crate) fn observers_of(&self, node: NodeId) -> Option<usize> {
         self.observers.get(&node).copied()
     }
 
-    /// How many nodes of other regions monitor a node.
+    /// Returns the number of nodes that monitor `node` from other regions.
     pub(crate) fn remote_observers_of(&self, node: NodeId) -> usize {
         self.remote_observers.get(&node).copied().unwrap_or(0)
     }
@@ -98,7 +108,8 @@ impl HeartbeatTopology {
 /// The index of a machine in its ring, and of a node on this machine.
 type Position = (usize, usize);
 
-/// The machines of one region, each with its zone and its nodes. Each zone is spread evenly.
+/// The machines of one region, each with its zone and nodes. Every zone's machines are spread
+/// evenly around the ring.
 struct MachineRing<'a>(Vec<(&'a str, Vec<NodeId>)>);
 
 impl<'a> MachineRing<'a> {
@@ -128,12 +139,17 @@ impl<'a> MachineRing<'a> {
         })
     }
 
-    /// One node of each machine with its zone: at this position, and then on alternating sides.
-    fn around(&self, position: Position) -> impl Iterator<Item = (&str, NodeId)> {
+    /// Yields the zone and one node of each machine, starting at `position` and moving outwards on
+    /// alternating sides.
+    fn nearest_machines(&self, position: Position) -> impl Iterator<Item = (&str, NodeId)> {
         let (machine, index) = position;
         let count = self.0.len();
         (0..count).map(move |step| {
-            let offset = [count - step / 2, step.div_ceil(2)][step % 2];
+            let offset = if step % 2 == 0 {
+                count - step / 2
+            } else {
+                step.div_ceil(2)
+            };
             let (zone, nodes) = &self.0[(machine + offset) % count];
             (*zone, nodes[index % nodes.len()])
         })
@@ -142,7 +158,7 @@ impl<'a> MachineRing<'a> {
     /// The nearest nodes on other machines. If possible, at most half of them share a zone.
     fn witnesses(&self, position: Position) -> impl Iterator<Item = NodeId> {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        let candidates = self.around(position).skip(1).take(CANDIDATES);
+        let candidates = self.nearest_machines(position).skip(1).take(CANDIDATES);
         let (first, rest): (Vec<_>, Vec<_>) = candidates.partition(|(zone, _)| {
             let count = counts.entry(zone).or_default();
             *count += 1;
@@ -162,7 +178,7 @@ mod tests {
 
     use super::*;
 
-    /// One region with three zones, and this many nodes on each machine.
+    /// Builds one region with three zones. `machines` gives the node count of each machine.
     fn layouts(machines: &[u64]) -> LayoutView {
         let nodes = (0..).zip(machines).flat_map(|(machine, nodes): (u64, _)| {
             (0..*nodes).map(move |index| NodeSpec {
@@ -180,7 +196,7 @@ mod tests {
             partitions: 8,
             ..LayoutSpec::new(1, nodes.collect())
         };
-        LayoutView::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
+        LayoutView::single(Layout::first(ClusterId(1), spec).expect("a valid layout"))
     }
 
     #[test]
@@ -188,19 +204,20 @@ mod tests {
         for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[1; 10], &[4; 12]] {
             let layouts = layouts(machines);
             for me in layouts.nodes() {
-                let own = HeartbeatTopology::new(&layouts, me);
-                let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
+                let topology = HeartbeatTopology::new(&layouts, me);
+                let hosts: BTreeSet<_> =
+                    topology.witnesses.iter().map(|node| node.0 / 100).collect();
                 let count = NEAR.min(machines.len() - 1);
-                assert_eq!((hosts.len(), own.witnesses.len()), (count, count));
+                assert_eq!((hosts.len(), topology.witnesses.len()), (count, count));
                 assert!(!hosts.contains(&(me.0 / 100)));
                 for zone in 0..3 {
                     assert!(hosts.iter().filter(|host| *host % 3 == zone).count() <= 2);
                 }
-                assert!(own.witnesses.is_subset(&own.monitored));
-                for peer in &own.monitored {
+                assert!(topology.witnesses.is_subset(&topology.monitored));
+                for peer in &topology.monitored {
                     let other = HeartbeatTopology::new(&layouts, *peer);
                     assert!(!other.is_idle(me));
-                    assert_eq!(other.observers_of(me), Some(own.monitored.len()));
+                    assert_eq!(other.observers_of(me), Some(topology.monitored.len()));
                 }
             }
         }
@@ -208,7 +225,7 @@ mod tests {
 
     #[test]
     fn most_peers_of_a_large_cluster_are_idle() {
-        let own = HeartbeatTopology::new(&layouts(&[4; 12]), NodeId(0));
-        assert_eq!(own.monitored.len(), 4);
+        let topology = HeartbeatTopology::new(&layouts(&[4; 12]), NodeId(0));
+        assert_eq!(topology.monitored.len(), 4);
     }
 }

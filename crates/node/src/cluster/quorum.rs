@@ -1,19 +1,18 @@
-//! Quorums: which nodes must take part in a request, and whether they have. This is only
-//! arithmetic. The state of a request, with its timers, is in `coordinator`.
+//! Quorum arithmetic: which nodes must respond to a request, and whether they have. The request
+//! state and its timers are in `coordinator`.
 
 use quorate_protocol::{Quorum, Rejection};
 use quorate_ring::NodeId;
 
 use crate::small_map::SmallMap;
 
-/// A replica that counts for a request, and its region.
+/// A replica that counts towards a request's quorum.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ReplicaNode {
-    /// The node.
     pub node: NodeId,
-    /// Its region, as a number that all nodes of the region share.
+    /// The index of the node's region.
     pub region: u16,
-    /// Whether it was declared dead. A dead replica still counts for the size of a majority,
+    /// Whether the node was declared dead. A dead replica still counts towards the majority size,
     /// because it took part in earlier majorities.
     pub is_dead: bool,
 }
@@ -30,7 +29,7 @@ pub(crate) enum QuorumState {
 }
 
 impl QuorumState {
-    /// The state if both quorums are needed.
+    /// Combines the states of two quorums that are both required.
     pub(crate) fn and(self, other: QuorumState) -> QuorumState {
         match (self, other) {
             (QuorumState::Reached, QuorumState::Reached) => QuorumState::Reached,
@@ -42,10 +41,10 @@ impl QuorumState {
     }
 }
 
-/// Why a request ends without its quorum.
+/// The reason why a request failed to reach its quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum QuorumFailure {
-    /// So many nodes have rejected or were lost that the quorum cannot be met.
+    /// Too many nodes rejected the request or became unreachable.
     Unreachable,
     /// The request has reached its deadline.
     TimedOut,
@@ -62,12 +61,12 @@ pub(crate) struct QuorumShortfall {
     pub(crate) members: SmallMap<NodeId, bool>,
 }
 
-/// How many nodes must respond, and which ones count. The nodes form groups, for example one for
-/// each region. Each group needs a number of responses, and the quorum is met when all groups have
-/// theirs. A group lists each node once, so its responses come from different nodes.
+/// A quorum requirement. The nodes form groups, for example one per region, and the quorum is met
+/// when every group has its required number of responses. A group lists each node once, so its
+/// responses come from distinct nodes.
 ///
-/// If so many nodes of a group are dead that the others are no majority, the responses of all
-/// remaining nodes are enough. These nodes hold all the data that is left.
+/// If a group's surviving nodes are not a majority, responses from all of them suffice, because
+/// they hold all the remaining data.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct QuorumSpec {
     groups: Vec<QuorumGroup>,
@@ -82,13 +81,12 @@ struct QuorumGroup {
     regional: bool,
 }
 
-/// If the replicas that are not dead are no majority, returns their number. Otherwise returns
-/// `None`.
-pub(crate) fn left_of<'a>(
+/// Returns the number of replicas not declared dead, if they are not a majority.
+pub(crate) fn surviving_minority<'a>(
     replicas: impl Iterator<Item = &'a ReplicaNode> + Clone,
 ) -> Option<usize> {
-    let left = replicas.clone().filter(|s| !s.is_dead).count();
-    (left <= replicas.count() / 2).then_some(left)
+    let survivors = replicas.clone().filter(|replica| !replica.is_dead).count();
+    (survivors <= replicas.count() / 2).then_some(survivors)
 }
 
 impl QuorumGroup {
@@ -97,25 +95,34 @@ impl QuorumGroup {
         need: usize,
         regional: bool,
     ) -> QuorumGroup {
-        let left = left_of(replicas.clone());
-        // If no majority is left, a dead replica does not count, even if it still runs and
-        // acknowledges a write. It might be the only one that has the write.
-        let counts = |s: &&ReplicaNode| left.is_none() || !s.is_dead;
+        let minority = surviving_minority(replicas.clone());
+        // Without a surviving majority, a dead replica does not count even if it is still running
+        // and acknowledges a write, because it might hold the only copy.
+        let members = replicas
+            .filter(|replica| minority.is_none() || !replica.is_dead)
+            .map(|replica| replica.node)
+            .collect();
         QuorumGroup {
-            members: replicas.filter(counts).map(|s| s.node).collect(),
-            need: need.min(left.unwrap_or(usize::MAX)),
+            members,
+            need: need.min(minority.unwrap_or(usize::MAX)),
             regional,
         }
+    }
+
+    fn count_responses(&self, responded: impl Fn(NodeId, bool) -> bool) -> usize {
+        self.members
+            .iter()
+            .filter(|node| responded(**node, self.regional))
+            .count()
     }
 }
 
 impl QuorumSpec {
-    /// The quorum that a parameter such as `w=each_quorum` asks of these replicas. `region` is the
-    /// local region. `name` is the name of the parameter, for the rejection.
+    /// Builds the requirement for a quorum parameter such as `w=each_quorum`. `region` is the local
+    /// region, and `name` is the parameter name for error messages.
     ///
     /// # Errors
-    /// A rejection, if the quorum can never be met, or if it is zero where at least one node is
-    /// needed.
+    /// Fails if the quorum can never be met, or if it is zero and `may_be_zero` is false.
     pub(crate) fn new(
         name: &str,
         quorum: Quorum,
@@ -123,13 +130,13 @@ impl QuorumSpec {
         region: u16,
         may_be_zero: bool,
     ) -> Result<Self, Rejection> {
-        let all = |need| QuorumGroup::new(replicas.iter(), need, false);
+        let any_of = |need| QuorumGroup::new(replicas.iter(), need, false);
         let majority_in = |region: u16| {
-            let members = replicas.iter().filter(|s| s.region == region);
+            let members = replicas.iter().filter(|replica| replica.region == region);
             let need = members.clone().count() / 2 + 1;
             QuorumGroup::new(members, need, true)
         };
-        let majority = all(replicas.len() / 2 + 1);
+        let majority = any_of(replicas.len() / 2 + 1);
         let groups = match quorum {
             Quorum::Count(0) if may_be_zero => Vec::new(),
             Quorum::Count(0) => {
@@ -143,13 +150,12 @@ impl QuorumSpec {
                     replicas.len()
                 )));
             }
-            Quorum::Count(count) => vec![all(usize::from(count))],
+            Quorum::Count(count) => vec![any_of(usize::from(count))],
             Quorum::Majority => vec![majority],
-            Quorum::All => vec![all(replicas.len())],
+            Quorum::All => vec![any_of(replicas.len())],
             Quorum::Local => {
                 let group = majority_in(region);
-                // If the group is empty, the bucket has no replicas in this region, or does not
-                // have them yet.
+                // An empty group means that the bucket has no replicas in this region, or none yet.
                 vec![if group.members.is_empty() {
                     majority
                 } else {
@@ -157,7 +163,7 @@ impl QuorumSpec {
                 }]
             }
             Quorum::Each => {
-                let mut regions: Vec<u16> = replicas.iter().map(|s| s.region).collect();
+                let mut regions: Vec<u16> = replicas.iter().map(|replica| replica.region).collect();
                 regions.sort_unstable();
                 regions.dedup();
                 regions.into_iter().map(majority_in).collect()
@@ -173,37 +179,36 @@ impl QuorumSpec {
         self
     }
 
-    /// The state of the quorum if the nodes in `yes` have responded and the nodes in `no` never
-    /// will. A node in both counts as `yes`.
+    /// Evaluates the quorum, given which nodes have `responded` and which have `failed`
+    /// permanently. A node that matches both counts as having responded.
     #[must_use]
     pub(crate) fn quorum_state(
         &self,
-        yes: impl Fn(NodeId) -> bool,
-        no: impl Fn(NodeId) -> bool,
+        responded: impl Fn(NodeId) -> bool,
+        failed: impl Fn(NodeId) -> bool,
     ) -> QuorumState {
-        self.quorum_state_by_region(|node, _| yes(node), |node, _| no(node))
+        self.quorum_state_by_region(|node, _| responded(node), |node, _| failed(node))
     }
 
-    /// Like [`QuorumSpec::quorum_state`]. The second argument of the functions is true if the group
-    /// consists of the replicas of one region.
+    /// Like [`QuorumSpec::quorum_state`], but the predicates also receive whether the group is
+    /// limited to one region.
     pub(crate) fn quorum_state_by_region(
         &self,
-        yes: impl Fn(NodeId, bool) -> bool,
-        no: impl Fn(NodeId, bool) -> bool,
+        responded: impl Fn(NodeId, bool) -> bool,
+        failed: impl Fn(NodeId, bool) -> bool,
     ) -> QuorumState {
         let mut state = QuorumState::Reached;
         for group in &self.groups {
-            let yes = |n: &&NodeId| yes(**n, group.regional);
-            let met = group.members.iter().filter(yes).count();
-            let lost = group
+            let responses = group.count_responses(&responded);
+            let failures = group
                 .members
                 .iter()
-                .filter(|n| !yes(n) && no(**n, group.regional))
+                .filter(|&&node| !responded(node, group.regional) && failed(node, group.regional))
                 .count();
-            if met >= group.need {
+            if responses >= group.need {
                 continue;
             }
-            if group.members.len() - lost < group.need {
+            if group.members.len() - failures < group.need {
                 return QuorumState::Unreachable;
             }
             state = QuorumState::Pending;
@@ -211,31 +216,38 @@ impl QuorumSpec {
         state
     }
 
-    /// The shortfall if only the nodes in `yes` have responded. `None` if the quorum is met. `yes`
-    /// also receives whether the group consists of one region's replicas.
-    pub(crate) fn shortfall(&self, yes: impl Fn(NodeId, bool) -> bool) -> Option<QuorumShortfall> {
-        let responded = |group: &QuorumGroup| {
-            let members = group.members.iter();
-            members.filter(|n| yes(**n, group.regional)).count()
-        };
-        let short = self.groups.iter().filter(|g| responded(g) < g.need);
-        let first = short.clone().next()?;
-        let members = short.flat_map(|g| g.members.iter().map(|n| (*n, yes(*n, g.regional))));
+    /// Returns what the quorum still lacks, or `None` if it is met. `responded` receives a node,
+    /// and whether its group is limited to one region.
+    pub(crate) fn shortfall(
+        &self,
+        responded: impl Fn(NodeId, bool) -> bool,
+    ) -> Option<QuorumShortfall> {
+        let incomplete = self
+            .groups
+            .iter()
+            .filter(|group| group.count_responses(&responded) < group.need);
+        let first = incomplete.clone().next()?;
+        let members = incomplete.flat_map(|group| {
+            group
+                .members
+                .iter()
+                .map(|node| (*node, responded(*node, group.regional)))
+        });
         Some(QuorumShortfall {
             needed: first.need as u32,
-            responded: responded(first) as u32,
+            responded: first.count_responses(&responded) as u32,
             members: members.collect(),
         })
     }
 
-    /// Whether a response from this node can help to meet the quorum.
+    /// Whether a response from `node` counts towards the quorum.
     #[must_use]
     pub(crate) fn counts(&self, node: NodeId) -> bool {
         self.groups.iter().any(|g| g.members.contains(&node))
     }
 
-    /// The quorum in words, such as `r=2 of 3`. `None` if it needs no node. `quorum` and `replicas`
-    /// are the values from which it was created.
+    /// Formats the quorum, such as `r=2 of 3`. Returns `None` if it requires no node. `quorum` and
+    /// `replicas` must be the values from which it was built.
     #[must_use]
     pub(crate) fn describe(
         &self,
@@ -243,24 +255,26 @@ impl QuorumSpec {
         quorum: Quorum,
         replicas: &[ReplicaNode],
     ) -> Option<String> {
-        let groups = self.groups.iter().filter(|g| g.need > 0);
-        let counts: Vec<String> = groups
+        let counts: Vec<String> = self
+            .groups
+            .iter()
+            .filter(|g| g.need > 0)
             .map(|g| format!("{} of {}", g.need, g.members.len()))
             .collect();
         if counts.is_empty() {
             return None;
         }
-        let whose = match quorum {
+        let scope = match quorum {
             Quorum::Local if self.groups.iter().all(|g| g.members.len() < replicas.len()) => {
                 " in the local region"
             }
             Quorum::Each => ", by region",
             _ => "",
         };
-        Some(format!("{name}={}{whose}", counts.join(" and ")))
+        Some(format!("{name}={}{scope}", counts.join(" and ")))
     }
 
-    /// The highest number of nodes that one of its groups needs, for messages to people.
+    /// The largest response count that any group requires, for user-facing messages.
     #[must_use]
     pub(crate) fn needed(&self) -> u32 {
         self.groups.iter().map(|g| g.need).max().unwrap_or(0) as u32
@@ -283,10 +297,10 @@ mod tests {
             .collect()
     }
 
-    fn state(quorum: Quorum, regions: &[u16], yes: &[u64], no: &[u64]) -> QuorumState {
+    fn state(quorum: Quorum, regions: &[u16], responded: &[u64], failed: &[u64]) -> QuorumState {
         QuorumSpec::new("r", quorum, &replicas(regions), 1, false)
             .expect("a valid quorum")
-            .quorum_state(|n| yes.contains(&n.0), |n| no.contains(&n.0))
+            .quorum_state(|n| responded.contains(&n.0), |n| failed.contains(&n.0))
     }
 
     #[test]
@@ -300,13 +314,14 @@ mod tests {
         );
     }
 
-    /// Dead replicas took part in earlier writes, so they count for the size of a majority. If no
-    /// majority is left, the responses of all remaining replicas are enough.
+    /// Dead replicas took part in earlier writes, so they count towards the majority size. Without
+    /// a surviving majority, responses from all remaining replicas suffice.
     #[test]
     fn dead_replicas_count_until_no_majority_is_left() {
-        let needed = |dead: &[usize], of: usize, quorum| {
-            let mut replicas = replicas(&vec![1; of]);
-            dead.iter().for_each(|at| replicas[*at].is_dead = true);
+        let needed = |dead: &[usize], total: usize, quorum| {
+            let mut replicas = replicas(&vec![1; total]);
+            dead.iter()
+                .for_each(|index| replicas[*index].is_dead = true);
             let spec = QuorumSpec::new("r", quorum, &replicas, 1, false);
             spec.expect("a valid quorum").needed()
         };
@@ -316,12 +331,12 @@ mod tests {
         assert_eq!(needed(&[0], 3, Quorum::All), 3);
         assert_eq!(needed(&[0, 1, 2], 6, Quorum::Majority), 3);
         assert_eq!(needed(&[0, 1], 3, Quorum::Each), 1);
-        // A replica that was asked before it was declared dead may still respond. It does not
+        // A replica that was contacted before it was declared dead may still respond, but does not
         // count.
         let mut half = replicas(&[1, 1]);
         half[0].is_dead = true;
-        let needed = QuorumSpec::new("w", Quorum::Majority, &half, 1, false);
-        let needed = needed.expect("a valid quorum");
+        let needed =
+            QuorumSpec::new("w", Quorum::Majority, &half, 1, false).expect("a valid quorum");
         assert_eq!(
             needed.quorum_state(|n| n.0 == 0, |_| false),
             QuorumState::Pending
@@ -379,7 +394,7 @@ mod tests {
     #[test]
     fn an_impossible_quorum_is_rejected_with_the_reason() {
         let rejected = |q| match QuorumSpec::new("w", q, &replicas(&[2, 2, 2]), 1, false) {
-            Err(Rejection::InvalidArgument(why)) => why,
+            Err(Rejection::InvalidArgument(message)) => message,
             other => panic!("{other:?}"),
         };
         assert!(rejected(Quorum::Count(4)).contains("w=4"));

@@ -1,4 +1,4 @@
-//! The key of a request, and the vnode and settings that follow from it.
+//! The target of a request: its key, and the resolved vnode and bucket policy.
 
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use crate::cluster::buckets::BucketPolicy;
 /// One key of one bucket, with its placement.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyTarget {
-    /// The bucket's name.
     pub(crate) bucket: Arc<str>,
     pub(crate) key: String,
     pub(crate) id: BucketId,
@@ -24,12 +23,12 @@ pub(crate) struct KeyTarget {
     pub(crate) homes: Option<Vec<u16>>,
 }
 
-/// The node that got a client's request, in a region without copies of the key.
+/// The node that received a client's request, in a region without replicas of the key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RemoteOrigin {
     pub(crate) node: NodeId,
-    /// Whether the request also needs the local quorum of its owner, which is this node. The next
-    /// owner reads only that quorum.
+    /// Whether the request also needs a local quorum in the region of its write owner, which is
+    /// this node. The next owner reads only that quorum.
     pub(crate) needs_owner_quorum: bool,
 }
 
@@ -39,8 +38,8 @@ impl KeyTarget {
         self.homes.as_deref().unwrap_or_default()
     }
 
-    /// Whether this node is the owner although the home region is up. The latest exclusive write
-    /// may then be only in the home region.
+    /// Whether this node is the write owner although the home region is up. The latest exclusive
+    /// write may then exist only in the home region.
     pub(crate) fn is_away_from_home(&self) -> bool {
         let readers = self
             .policy

@@ -1,30 +1,30 @@
-//! Detects a saturated link to another region, by the trend of its send queues.
+//! Detects a saturated link to another region from the trend of its send queues.
 //!
-//! The age of a queue cannot tell a saturated link from a burst, because it also grows while the
-//! burst drains. So this module watches the size. As in CoDel (RFC 8289), only a *standing queue*
-//! counts: one that has not emptied for a whole window.
+//! Queue age cannot distinguish a saturated link from a burst, because it also grows while a burst
+//! drains, so this module tracks queue size instead. As in CoDel (RFC 8289), only a *standing
+//! queue* counts: one that has not emptied for a whole window.
 //!
-//! The transport releases bytes in large batches, so the size oscillates. The queue drains if its
-//! peak is clearly lower in the second half of the window than in the first. Any other standing
-//! queue means that the link is saturated.
+//! The transport releases bytes in large batches, so the size oscillates. A queue is considered to
+//! be draining if its peak is clearly lower in the second half of the window than in the first. Any
+//! other standing queue means that the link is saturated.
 
 use std::collections::VecDeque;
 
 use quorate_protocol::BacklogTrend;
 
-/// The number of samples in the window. There is one each second. With fewer, each half would be
+/// The number of samples in the window, at one sample per second. With fewer, each half would be
 /// shorter than the time between two batches at 2 Mbit/s. With more, operators would be warned
 /// later.
 const WINDOW: usize = 16;
 
-/// The peak must fall by its size divided by this number. A smaller change is noise, or the queue
-/// would need more than four minutes to drain.
+/// A queue is draining only if its peak falls by more than 1/`SHRINK_DIVISOR`. A smaller change is
+/// noise, or means that the queue would need more than four minutes to drain.
 const SHRINK_DIVISOR: u64 = 32;
 
 /// A queue counts as empty below this size, in bytes.
 const STANDING_BYTES_MIN: u64 = 16 << 10;
 
-/// The send queues to one region, at one moment.
+/// A snapshot of the send queues to one region.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QueueSample {
     pub(crate) bytes: u64,
@@ -47,7 +47,7 @@ impl QueueTrend {
         self.0.push_back(sample);
     }
 
-    /// `None` without a standing queue.
+    /// Returns whether the standing queue is growing or draining, or `None` if there is none.
     pub(crate) fn backlog(&self) -> Option<BacklogTrend> {
         if self.0.len() < WINDOW {
             return None;

@@ -1,14 +1,14 @@
-//! Merges entries into the schema (bucket table), and stores them. The entries come from changes
-//! that coordinators propose, and from the tables and rejections of other nodes.
+//! Merges entries into the schema (bucket table) and persists them. Entries come from changes
+//! proposed by coordinators, and from other nodes' tables and rejections.
 //!
-//! An entry that drops a bucket also starts the deletion of its data. `cluster::buckets` has the
-//! table itself and its invariants.
+//! An entry that drops a bucket also starts the deletion of its data. The table itself and its
+//! invariants are in `cluster::buckets`.
 
 use quorate_protocol::{
     Backoff, BucketEntry, BucketId, BucketsRequest, Message, Principal, Rejection, ReplicaReply,
     RequestId, VnodeId,
 };
-use quorate_ring::NodeId;
+use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::StorageError;
 
 use crate::api::{Event, Output};
@@ -20,28 +20,28 @@ use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 impl NodeContext {
     /// Merges an entry that a coordinator proposes. The reply confirms that the entry is on disk,
     /// or contains the greater entry that this node has.
-    pub(crate) fn on_entry(
+    pub(crate) fn on_bucket_entry(
         &mut self,
         waiter: Waiter,
         entry: BucketEntry,
     ) -> Option<(Waiter, ReplicaReply)> {
         let is_repeated = self.buckets.repeats_creation(&entry);
-        if !is_repeated && let Some(entry) = self.buckets.too_late(&entry) {
+        if !is_repeated && let Some(entry) = self.buckets.conflicting_entry(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(entry))));
         }
         if let Err(rejection) = self.merge_entry(entry.clone()) {
             return Some((waiter, ReplicaReply::Rejected(rejection)));
         }
-        let now = self.buckets.entry(&entry.name);
+        let merged = self.buckets.entry(&entry.name);
         // The merge may have kept an update that the coordinator has missed. Return it, so that the
         // coordinator retries and responds with the merged properties. Other differences, such as
         // superseded generations, need no retry. Neither does a creation, drop or clear: a retried
         // clear would begin another generation, which could overtake a concurrent drop.
         let begins_generation = entry.version == 0;
-        if !begins_generation && !now.is_same_version(&entry) {
-            return Some((waiter, ReplicaReply::Bucket(Box::new(now))));
+        if !begins_generation && !merged.is_same_version(&entry) {
+            return Some((waiter, ReplicaReply::Bucket(Box::new(merged))));
         }
-        // Wait for a sync even if the entry was here before, because it may not be on disk yet.
+        // Wait for a sync even if the entry was already known, because it may not be on disk yet.
         match self.replica.sync() {
             Ok(due) => {
                 let (waiter, synced) = self.replica.wait_for(due, waiter)?;
@@ -51,8 +51,8 @@ impl NodeContext {
         }
     }
 
-    /// Checks that a client may add this entry to the table. Reports a client that has reached its
-    /// share.
+    /// Checks that a client may add this entry to the table, and reports a client that has
+    /// exhausted its quota.
     pub(crate) fn check_quotas(
         &mut self,
         entry: &BucketEntry,
@@ -61,7 +61,9 @@ impl NodeContext {
         let Err(exceeded) = self.buckets.check_quotas(entry, principals) else {
             return Ok(());
         };
-        if let Some(payer) = Principal::quota_owner(principals).filter(|_| exceeded.is_share) {
+        if exceeded.is_share
+            && let Some(payer) = Principal::quota_owner(principals)
+        {
             self.output(Output::LimitReached(payer.to_owned(), exceeded.resource));
         }
         Err(Rejection::InvalidArgument(exceeded.message))
@@ -80,14 +82,14 @@ impl NodeContext {
         if target.policy.is_in_use {
             return Ok(());
         }
-        let now = self.buckets.entry(&target.bucket);
-        if now.is_in_use() {
+        let current = self.buckets.entry(&target.bucket);
+        if current.is_in_use() {
             return Ok(());
         }
-        self.check_quotas(&now, principals)?;
+        self.check_quotas(&current, principals)?;
         let entry = BucketEntry {
-            version: now.version + 1,
-            ..now
+            version: current.version + 1,
+            ..current
         };
         self.merge_entry(entry.clone())?;
         for node in self.up_peers() {
@@ -98,48 +100,54 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Merges an entry into the bucket table and stores it.
+    /// Returns the ids of all keyspaces that this node knows.
+    pub(crate) fn keyspace_ids(&self) -> Vec<KeyspaceId> {
+        self.buckets
+            .placements()
+            .map(|placement| placement.keyspace_id())
+            .collect()
+    }
+
+    /// Merges an entry into the bucket table and persists it.
     pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Rejection> {
-        let keyspaces =
-            |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.keyspace_id()));
-        let sets_before = keyspaces(self);
+        let keyspaces_before = self.keyspace_ids();
         let merged = self.buckets.merge(entry, &self.layouts);
         let Some(merged) = merged.map_err(Rejection::InvalidArgument)? else {
             return Ok(());
         };
-        for keyspace in keyspaces(self) {
-            if !sets_before.contains(&keyspace) {
+        for keyspace in self.keyspace_ids() {
+            if !keyspaces_before.contains(&keyspace) {
                 self.on_new_keyspace(keyspace);
             }
         }
         if let Some(id) = merged.dropped_before {
-            self.purge_before(id, false);
+            self.purge_generations_before(id, false);
         }
         let committed = self
             .replica
             .store_bucket(&merged.entry, merged.dropped_before);
         if let Some(id) = merged.began {
-            self.replica.generation_began(id, committed.is_ok());
+            self.replica.record_new_generation(id, committed.is_ok());
         }
         committed
     }
 
-    /// Begins to delete the data of all generations of a bucket before this one.
-    fn purge_before(&mut self, id: BucketId, is_resumed: bool) {
+    /// Starts deleting the data of all bucket generations before `id`.
+    fn purge_generations_before(&mut self, id: BucketId, is_resumed: bool) {
         let job = BucketPurgeJob::new(id, self.layouts.partitions(), is_resumed);
         self.jobs.purge_bucket(job);
     }
 
-    /// Continues to delete the data of dropped buckets where the node stopped before its restart.
+    /// Resumes the purges of dropped buckets that a restart interrupted.
     pub(crate) fn resume_bucket_purges(&mut self) -> Result<(), StorageError> {
         for id in self.replica.pending_bucket_purges()? {
-            self.purge_before(id, true);
+            self.purge_generations_before(id, true);
         }
         Ok(())
     }
 
-    /// Like [`NodeContext::request_bucket_table`], for callers that repeat. It backs off until a
-    /// table arrives, because the request is small and the table may be large.
+    /// Like [`NodeContext::request_bucket_table`], for callers that retry. It backs off until a
+    /// table arrives, because the request is small but the table may be large.
     pub(crate) fn retry_bucket_table(&mut self, node: NodeId) -> Option<RequestId> {
         const BACKOFF: Backoff = Backoff::from_millis(250, 10_000);
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -152,21 +160,20 @@ impl NodeContext {
         Some(self.request_bucket_table(node))
     }
 
-    /// Responds to a node that compares bucket tables. The reply contains no table if the digests
-    /// are equal.
-    pub(crate) fn table(&self, request: &BucketsRequest) -> ReplicaReply {
+    /// Builds the reply to a bucket table request. It omits the table if the digests are equal.
+    pub(crate) fn bucket_table_reply(&self, request: &BucketsRequest) -> ReplicaReply {
         ReplicaReply::Buckets(
             (request.digest != self.buckets.digest()).then(|| self.buckets.entries()),
         )
     }
 
-    /// Names a bucket in the log. A dropped or unknown bucket has only its id.
+    /// Returns a bucket's name for logging, or its id if the bucket is dropped or unknown.
     pub(crate) fn bucket_name(&self, id: BucketId) -> String {
         let name = self.buckets.name_of(id);
         name.map_or_else(|| format!("{id:?}"), str::to_owned)
     }
 
-    /// Names a vnode in the log, as `keyspace/partition`.
+    /// Formats a vnode as `keyspace/partition` for logging.
     pub(crate) fn vnode_name(&self, vnode: VnodeId) -> String {
         let keyspace = match self.buckets.placement(vnode.keyspace) {
             Some(placement) => self.buckets.keyspace_name(placement.keyspace()),
@@ -176,12 +183,12 @@ impl NodeContext {
     }
 
     /// Merges the bucket table of another node.
-    pub(crate) fn on_table(&mut self, entries: Vec<BucketEntry>) {
+    pub(crate) fn merge_bucket_table(&mut self, entries: Vec<BucketEntry>) {
         for entry in entries {
-            let own = self.buckets.entry(&entry.name);
-            if entry != own && own.join(&entry) != own {
+            let local = self.buckets.entry(&entry.name);
+            if entry != local && local.join(&entry) != local {
                 self.emit(Event::BucketLearned);
-                // An entry that is invalid here, or cannot be stored, must not keep out the others.
+                // An entry that is invalid here or cannot be stored must not block the others.
                 if let Err(rejection) = self.merge_entry(entry) {
                     let cause = match rejection {
                         // This node may lack the layout for which the entry is valid.
@@ -192,7 +199,7 @@ impl NodeContext {
                         self,
                         cause,
                         "failed to merge bucket table entry",
-                        bucket = own.name.as_str()
+                        bucket = local.name.as_str()
                     );
                 }
             }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_protocol::{CommitReport, Rejection, span_text};
+use quorate_protocol::{CommitReport, Rejection, format_seconds};
 use quorate_ring::NodeId;
 use quorate_storage::StorageError;
 
@@ -20,27 +20,27 @@ use crate::time::Time;
 
 /// The skew at which a clock becomes an outlier.
 const OUTLIER_SKEW: Duration = Duration::from_secs(5);
-/// The skew below which it recovers. Without this hysteresis, jitter would move the ownership back
-/// and forth.
+/// The skew below which a clock stops being an outlier. Without this hysteresis, jitter would move
+/// ownership back and forth.
 const RECOVERED_SKEW: Duration = Duration::from_secs(4);
 
 impl NodeContext {
-    /// Whether this node's wall clock is right.
+    /// Returns whether this node's wall clock is synchronized with its peers.
     pub(crate) fn clock_state(&self) -> ClockState {
         match self.clocks.state(self.nodes_with_clocks() > 1) {
-            // A single node has no clock to compare with, so its own counts as right. That stays so
-            // while the first other nodes join, until their clocks contradict it.
+            // A single node has no other clock to compare with, so its own is trusted. This remains
+            // true while the first other nodes join, until their clocks contradict it.
             ClockState::Unchecked if self.is_only_member() => ClockState::Synchronized,
             state => state,
         }
     }
 
-    /// Whether the oldest live layout has no node but this one.
+    /// Whether this node is the only one in the oldest live layout.
     fn is_only_member(&self) -> bool {
         matches!(self.layouts.current().nodes(), [only] if only.id == self.config.me)
     }
 
-    /// Loads the majority that has outvoted this node's clock before its start, if there was one.
+    /// Loads the persisted majority, if any, that outvoted this node's clock before the restart.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
         self.stored_outvoted_by = self.replica.outvoted_by()?;
         let mut majority = self.stored_outvoted_by.clone();
@@ -49,9 +49,11 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Compares the clocks again, and stores the majority that outvotes this node.
+    /// Compares the local clock with the peer clocks again, and persists any majority that outvotes
+    /// it.
     pub(crate) fn compare_clocks(&mut self) {
-        let (up, off_max) = (self.up_peers(), self.config.limits.clock_off_max);
+        let up = self.up_peers();
+        let off_max = self.config.limits.clock_off_max;
         self.clocks.compare(self.peers.len(), &up, off_max);
         self.update_wall_clock();
         self.update_owner_clock_vote();
@@ -59,13 +61,14 @@ impl NodeContext {
         if majority == self.stored_outvoted_by {
             return;
         }
-        // A node whose disk has failed coordinates no writes, so it can do without the row.
+        // A node whose disk has failed coordinates no writes, so failing to persist this is
+        // harmless.
         if self.replica.store_outvoted_by(&majority).is_ok() {
             self.stored_outvoted_by = majority;
         }
     }
 
-    /// Handles the clock in a peer's reply to a commit report.
+    /// Records the wall-clock time from a peer's reply to a commit report.
     pub(crate) fn record_clock_sample(&mut self, from: NodeId, requested_at: Time, clock_ms: u64) {
         if clock_ms > 0
             && let Some(peer) = self.peers.get_mut(&from)
@@ -93,7 +96,8 @@ impl NodeContext {
         }
     }
 
-    /// Whether most clocks, counting this node's own, differ from it in the same direction.
+    /// Whether a majority of all clocks, counting this node's own, differ from the local clock in
+    /// the same direction.
     pub(crate) fn is_clock_outlier(&self) -> bool {
         self.owner_clock_vote == ClockVote::Outvoted
     }
@@ -107,7 +111,7 @@ impl NodeContext {
     }
 
     fn compare_clock_samples(&self) -> ClockVote {
-        let local_ms = self.clocks.own_ms(self.now);
+        let local_ms = self.clocks.local_time_ms(self.now);
         if local_ms == 0 {
             return ClockVote::Accepted;
         }
@@ -126,10 +130,10 @@ impl NodeContext {
                 Ordering::Equal => agreeing += 1,
             }
         }
-        ClockVote::of(usize::max(ahead, behind), ahead + behind + agreeing)
+        ClockVote::tally(usize::max(ahead, behind), ahead + behind + agreeing)
     }
 
-    /// The number of nodes that exchange their time, including this one.
+    /// The number of nodes that report their clocks to each other, including this one.
     fn nodes_with_clocks(&self) -> usize {
         if self.config.maintenance {
             1 + self.peers.len()
@@ -138,25 +142,25 @@ impl NodeContext {
         }
     }
 
-    /// Updates the time of day that the replica uses to the current input.
+    /// Advances the replica's wall clock to the time of the current input.
     pub(crate) fn update_wall_clock(&mut self) {
         let now = self.now;
-        let (nodes, skew_max) = (self.nodes_with_clocks(), self.config.limits.ttl_skew_max);
+        let nodes = self.nodes_with_clocks();
+        let skew_max = self.config.limits.ttl_skew_max;
         let wall_clock = self.clocks.wall_clock(now, nodes, skew_max);
         self.replica.set_wall_clock(wall_clock);
     }
 
-    /// Another node reported the time of its clock.
+    /// Records the wall-clock time from a peer's commit report.
     pub(crate) fn record_peer_clock(&mut self, from: NodeId, report: &CommitReport) {
         if self.peers.contains_key(&from) {
             self.clocks.record_peer(from, self.now, report.clock_ms);
-            self.clocks.note_outvoted(from, report.is_outvoted);
+            self.clocks.record_peer_outvoted(from, report.is_outvoted);
             self.compare_clocks();
         }
     }
 
-    /// Describes what is wrong with this node's clock, as a sentence without its full stop. `None`
-    /// if nothing is wrong.
+    /// Describes the problem with this node's clock, if any, as a sentence without a final period.
     pub(crate) fn clock_fault(&self) -> Option<String> {
         let name = self.name_of(self.config.me);
         match self.clock_state() {
@@ -166,15 +170,15 @@ impl NodeContext {
                 "clock skew detected on {name} before restart; recheck pending"
             )),
             ClockState::Skewed(ahead_ms) => {
-                let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
-                let span = span_text(ahead_ms.unsigned_abs() / 1_000);
+                let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+                let span = format_seconds(ahead_ms.unsigned_abs() / 1_000);
                 let others = self.contradicting_clocks();
-                Some(format!("{name}'s clock is {span} {way} {others}"))
+                Some(format!("{name}'s clock is {span} {direction} {others}"))
             }
         }
     }
 
-    /// Describes the clocks from which this node's clock is too far away.
+    /// Describes the clocks that disagree with this node's clock.
     fn contradicting_clocks(&self) -> String {
         let disagreeing_peers = self.clocks.disagreeing_peers();
         if self.clocks.outvoted_by().is_some() {
@@ -183,8 +187,10 @@ impl NodeContext {
             }
             return "the peer clocks (some peers are down)".to_owned();
         }
-        let regions =
-            BTreeSet::from_iter(disagreeing_peers.iter().map(|node| self.region_of(*node)));
+        let regions: BTreeSet<_> = disagreeing_peers
+            .iter()
+            .map(|node| self.region_of(*node))
+            .collect();
         match disagreeing_peers {
             [] => "the last synchronized time".to_owned(),
             [other] => format!(
@@ -196,12 +202,12 @@ impl NodeContext {
             }
             _ => format!(
                 "the clocks in region {} (no majority)",
-                Vec::from_iter(regions).join(" and ")
+                regions.into_iter().collect::<Vec<_>>().join(" and ")
             ),
         }
     }
 
-    /// Rejects a write that stores a time of day, unless this node's clock is right.
+    /// Rejects a write that stores a timestamp, unless this node's clock is synchronized.
     pub(crate) fn check_clock(&self) -> Result<(), Rejection> {
         match (self.clock_state(), self.clock_fault()) {
             (ClockState::Unknown, _) => Err(Rejection::Overloaded),

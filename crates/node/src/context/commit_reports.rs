@@ -1,13 +1,14 @@
-//! Sends commit reports, the heartbeats of a node. A report has the commit number (rule R2), a hash
-//! of the layouts, the wall clock, the id of the secret, a full disk, and the node's suspicions.
+//! Sends commit reports, which are a node's heartbeats. A report contains the commit number (rule
+//! R2), a hash of the layouts, the wall-clock time, the id of the secret, whether the disk is full,
+//! and the node's suspicions about its peers.
 //!
-//! [Monitored peers](crate::cluster::monitoring) get a report in each round. Idle peers get one:
+//! [Monitored peers](crate::cluster::monitoring) get a report in every round. Idle peers get one:
 //!
 //! - when they connect,
-//! - when a layout retires, and when the wall clock, the full disk or the suspicions change,
-//! - when this node may have been cut off,
-//! - when their last report had no reply,
-//! - and in turn, one in each round.
+//! - when a layout retires, or when the wall clock, the disk-full state or the suspicions change,
+//! - when this node may have been partitioned from the others,
+//! - when their last report went unanswered,
+//! - and in round-robin order, one peer per round.
 
 use quorate_protocol::{CommitReport, HealthReport, MaintenanceRequest, Suspicion};
 use quorate_ring::NodeId;
@@ -16,10 +17,10 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::time::Time;
 
-/// A step of the wall clock is broadcast if it exceeds `clock_off_max` divided by this.
+/// A wall-clock jump is broadcast if it exceeds `clock_off_max` divided by this.
 const CLOCK_STEP_DIVISOR: u32 = 100;
 
-/// The last report sent to all peers, and the next peer in turn.
+/// The state last reported to all peers, and the round-robin position among the idle peers.
 #[derive(Debug, Default)]
 pub(crate) struct CommitReporter {
     /// The wall clock at `Time(0)`, in milliseconds.
@@ -31,9 +32,9 @@ pub(crate) struct CommitReporter {
 }
 
 impl NodeContext {
-    /// Sends the reports of one round.
+    /// Sends one round of commit reports.
     pub(crate) fn send_commit_reports(&mut self) {
-        let has_changed = self.note_reported_state();
+        let has_changed = self.update_reported_state();
         let up = self.up_peers();
         let mut idle = up
             .iter()
@@ -46,25 +47,28 @@ impl NodeContext {
             let is_due = has_changed || peer.is_report_due || Some(**node) == next;
             peer.up && (is_due || !self.monitoring.is_idle(**node))
         });
-        self.report_commits(Vec::from_iter(receivers.map(|(node, _)| *node)));
+        self.report_commits(receivers.map(|(node, _)| *node).collect::<Vec<_>>());
     }
 
-    /// Returns whether something has changed that all peers act on.
-    fn note_reported_state(&mut self) -> bool {
+    /// Checks whether any state that all peers act on has changed since the last broadcast, and if
+    /// so, records the new state and returns true.
+    fn update_reported_state(&mut self) -> bool {
         let last = &self.commit_reports;
-        let now = CommitReporter {
-            clock_ms: self.clocks.own_ms(Time(0)),
+        let current = CommitReporter {
+            clock_ms: self.clocks.local_time_ms(Time(0)),
             is_outvoted: self.clocks.outvoted_by().is_some(),
-            is_full: self.host_stats.full().is_some(),
+            is_full: self.host_stats.low_disk_space().is_some(),
             suspects: self.health_report().suspects,
             last_idle_peer: last.last_idle_peer,
         };
         let step_max = self.config.limits.clock_off_max / CLOCK_STEP_DIVISOR;
-        let has_changed = u128::from(now.clock_ms.abs_diff(last.clock_ms)) > step_max.as_millis()
-            || now.is_outvoted != last.is_outvoted
-            || (now.is_full, &now.suspects) != (last.is_full, &last.suspects);
+        let has_changed = u128::from(current.clock_ms.abs_diff(last.clock_ms))
+            > step_max.as_millis()
+            || current.is_outvoted != last.is_outvoted
+            || current.is_full != last.is_full
+            || current.suspects != last.suspects;
         if has_changed {
-            self.commit_reports = now;
+            self.commit_reports = current;
         }
         has_changed
     }
@@ -73,10 +77,13 @@ impl NodeContext {
     pub(crate) fn report_commits(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         let report = CommitReport {
             layouts: self.layouts.digest(),
-            clock_ms: self.clocks.own_ms(self.now),
+            clock_ms: self.clocks.local_time_ms(self.now),
             is_outvoted: self.clocks.outvoted_by().is_some(),
             secret: self.config.secret.id(),
-            full: self.host_stats.full().map(|full| (full.free, full.needed)),
+            full: self
+                .host_stats
+                .low_disk_space()
+                .map(|full| (full.free, full.needed)),
             health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
             ..self.replica.commit_report()
         };

@@ -1,12 +1,12 @@
 //! Tracks the vnodes that are bootstrapping or recovering. They are *incomplete*: they may lack
 //! data (rules R2 and R4).
 //!
-//! All vnodes are incomplete after a loss of state. Vnodes that are new on this node are incomplete
-//! too. An incomplete vnode serves no reads, does not vote on whether a missing value was deleted,
-//! and confirms no tombstones for garbage collection. It becomes complete through full anti-entropy
+//! All vnodes are incomplete after a loss of state, as are vnodes that are new on this node. An
+//! incomplete vnode serves no reads, does not vote on whether a missing value was deleted, and
+//! confirms no tombstones for garbage collection. It becomes complete through full anti-entropy
 //! exchanges with enough other replicas, and adopts their vector clocks.
 //!
-//! `anti_entropy` makes the exchanges, and reports each of them with `count_exchange`.
+//! `anti_entropy` runs the exchanges, and reports each one through `count_exchange`.
 
 use std::collections::BTreeSet;
 
@@ -19,59 +19,60 @@ use crate::context::NodeContext;
 use crate::permissions::{Permission, VnodeState};
 
 impl NodeContext {
-    /// Marks vnodes as incomplete. Their earlier exchanges do not count any more.
+    /// Marks vnodes as incomplete, and discards their earlier exchanges.
     pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
         self.replica.mark_incomplete(vnodes);
         for vnode in vnodes {
-            self.exchanged.remove(vnode);
-            self.complete_if_enough(*vnode);
+            self.freshness.reset_recovery(*vnode);
+            self.complete_if_caught_up(*vnode);
         }
     }
 
     /// Records that this node has lost state. `before` is the highest commit number that another
     /// node remembers, or 0.
     pub(crate) fn record_loss(&mut self, before: u64) {
-        // The marks must be on disk before the loss is.
+        // The incomplete markers must reach the disk before the record of the loss does.
         let own = self.own_vnodes();
         self.replica.mark_incomplete(&own);
-        self.exchanged.clear();
+        self.freshness.reset_all_recoveries();
         self.replica.record_loss(before);
         self.update_member_state();
     }
 
-    /// The state of a vnode of this node.
+    /// Returns the state of a local vnode.
     pub(crate) fn vnode_state(&self, vnode: VnodeId) -> VnodeState {
         // A vnode has forgotten no vote if its layout change began after the node's recovery.
         let current = self.layouts.current().version();
-        let remembers = self
+        let remembers_votes = self
             .amnesia_up_to()
             .is_some_and(|version| version <= current);
         if self.replica.is_complete(vnode) {
             VnodeState::Complete
-        } else if remembers && self.is_new_on(vnode, self.config.me) {
+        } else if remembers_votes && self.is_new_on(vnode, self.config.me) {
             VnodeState::Bootstrapping
         } else {
             VnodeState::Recovering
         }
     }
 
-    /// Completes each vnode that has had enough exchanges, or needs none.
+    /// Marks each incomplete vnode as complete if it has had enough exchanges, or needs none.
     pub(crate) fn complete_recovered_vnodes(&mut self) {
         for vnode in self.replica.incomplete_vnodes() {
-            self.complete_if_enough(vnode);
+            self.complete_if_caught_up(vnode);
         }
     }
 
-    /// Records a complete exchange of a vnode with another replica. Both had the latest layout on
-    /// disk when it began.
+    /// Records a completed exchange with another replica. Both nodes must have persisted the latest
+    /// layout before the exchange began.
     pub(crate) fn count_exchange(&mut self, vnode: VnodeId, peer: NodeId) {
-        self.exchanged.entry(vnode).or_default().insert(peer);
-        self.complete_if_enough(vnode);
+        self.freshness.add_recovery_peer(vnode, peer);
+        self.complete_if_caught_up(vnode);
     }
 
-    fn complete_if_enough(&mut self, vnode: VnodeId) {
-        let is_mine = self.is_replica(vnode) && self.replica.is_incomplete(vnode);
-        if is_mine && self.may(Permission::FinishRecovery) && self.has_enough_exchanges(vnode) {
+    fn complete_if_caught_up(&mut self, vnode: VnodeId) {
+        let is_incomplete = self.is_replica(vnode) && self.replica.is_incomplete(vnode);
+        if is_incomplete && self.may(Permission::FinishRecovery) && self.has_enough_exchanges(vnode)
+        {
             let is_new = self.is_new_on(vnode, self.config.me);
             if self.replica.mark_complete(vnode).is_ok() && !is_new {
                 self.emit(Event::Recovered);
@@ -79,13 +80,13 @@ impl NodeContext {
         }
     }
 
-    /// Whether a vnode has all its data after its exchanges. A vnode that is new on this node needs
-    /// all its sources. After a loss of state, it needs enough replicas to have every write that a
-    /// majority acknowledged. A linearizable vnode then needs all other primaries (rule L12).
+    /// Whether a vnode's exchanges have given it all its data. A vnode that is new on this node
+    /// needs an exchange with every source. After a loss of state, a vnode needs enough replicas to
+    /// cover every write that a majority acknowledged, and a linearizable vnode needs all other
+    /// primaries (rule L12).
     fn has_enough_exchanges(&self, vnode: VnodeId) -> bool {
         let me = self.config.me;
-        let none = BTreeSet::new();
-        let exchanged = self.exchanged.get(&vnode).unwrap_or(&none);
+        let exchanged = self.freshness.recovery_peers(vnode);
         let has_amnesia =
             self.replica.losses() > 0 && self.vnode_state(vnode) == VnodeState::Recovering;
         if has_amnesia && self.is_linearizable(vnode) {
@@ -95,7 +96,7 @@ impl NodeContext {
             }
         }
         if self.is_new_on(vnode, me) {
-            // The latest layout may take the vnode away again. It then stays incomplete, because it
+            // If the latest layout takes the vnode away again, it remains incomplete, because it
             // does not know which values were deleted.
             return self.is_in_latest_layout(vnode) && self.missing_sources(vnode).is_empty();
         }
@@ -115,65 +116,77 @@ impl NodeContext {
         // Include the replicas of all older live layouts. Hints for a replica that leaves may have
         // been handed to the replica that took its place.
         let changes = self.layouts.known().changes.len();
-        let placement = self.buckets.placement(vnode.keyspace).into_iter();
-        let older = placement.flat_map(|p| p.writers(vnode.partition).take(changes).flatten());
-        let left = older.filter(|replica| !replica.is_dead && replica.node != me);
-        let mut left: BTreeSet<NodeId> = left.map(|replica| replica.node).collect();
-        if let Some(exchanged) = self.exchanged.get(&vnode) {
-            left.retain(|node| !exchanged.contains(node));
-        }
-        left
+        let older = self
+            .buckets
+            .placement(vnode.keyspace)
+            .into_iter()
+            .flat_map(|p| p.writers(vnode.partition).take(changes).flatten());
+        let exchanged = self.freshness.recovery_peers(vnode);
+        older
+            .filter(|replica| !replica.is_dead && replica.node != me)
+            .map(|replica| replica.node)
+            .filter(|node| !exchanged.contains(node))
+            .collect()
     }
 
-    /// Whether a node needs exchanges of this vnode for its bootstrap. Such a node does not hand
-    /// the vnode over, because it holds the vnode in the latest layout.
-    pub(crate) fn bootstraps(&self, node: NodeId, vnode: VnodeId) -> bool {
+    /// Whether `node` still needs exchanges of `vnode` for its bootstrap. Such a node is not
+    /// handing the vnode off, because it holds the vnode in the latest layout.
+    pub(crate) fn needs_for_bootstrap(&self, node: NodeId, vnode: VnodeId) -> bool {
         let change = self.layouts.change();
-        change.is_some_and(|c| !c.bootstrapped.contains(&node)) && self.will_hold(node, vnode)
+        change.is_some_and(|c| !c.bootstrapped.contains(&node))
+            && self.holds_in_latest_layout(node, vnode)
     }
 
-    /// Tells the replica which vnodes may use the disk reserve.
-    pub(crate) fn update_staying_vnodes(&mut self) {
+    /// Updates the vnodes that may use the replica's disk reserve: those that this node keeps
+    /// across a layout change.
+    pub(crate) fn update_retained_vnodes(&mut self) {
         let staying = self.layouts.change().map(|_| {
-            let stays =
-                |v: &VnodeId| self.is_in_latest_layout(*v) && !self.is_new_on(*v, self.config.me);
-            self.own_vnodes().iter().copied().filter(stays).collect()
+            self.own_vnodes()
+                .into_iter()
+                .filter(|vnode| {
+                    self.is_in_latest_layout(*vnode) && !self.is_new_on(*vnode, self.config.me)
+                })
+                .collect()
         });
-        self.replica.set_staying(staying);
+        self.replica.set_retained_vnodes(staying);
     }
 
     /// Whether this node holds a vnode in the latest layout.
     pub(crate) fn is_in_latest_layout(&self, vnode: VnodeId) -> bool {
-        self.will_hold(self.config.me, vnode)
+        self.holds_in_latest_layout(self.config.me, vnode)
     }
 
-    fn will_hold(&self, node: NodeId, vnode: VnodeId) -> bool {
+    fn holds_in_latest_layout(&self, node: NodeId, vnode: VnodeId) -> bool {
         let placement = self.buckets.placement(vnode.keyspace);
         let newest = placement.map_or(&[][..], |p| p.newest(vnode.partition));
         newest.iter().any(|replica| replica.node == node)
     }
 
-    /// Whether a vnode of this node is new, and does not have all its data yet.
+    /// Whether a local vnode is newly assigned and does not have all its data yet.
     pub(crate) fn is_bootstrapping(&self, vnode: VnodeId) -> bool {
         !self.replica.is_complete(vnode) && self.is_new_on(vnode, self.config.me)
     }
 
-    /// Whether a vnode is new on a node, and the node has not reported yet that it is bootstrapped.
+    /// Whether `vnode` is newly assigned to `node`, which has not yet reported the end of its
+    /// bootstrap.
     pub(crate) fn is_new_on(&self, vnode: VnodeId, node: NodeId) -> bool {
         let changes = &self.layouts.known().changes;
-        let placement = self.buckets.placement(vnode.keyspace);
-        let Some(placement) = placement.filter(|_| !changes.is_empty()) else {
+        if changes.is_empty() {
+            return false;
+        }
+        let Some(placement) = self.buckets.placement(vnode.keyspace) else {
             return false;
         };
         let bootstrapped = changes.iter().map(|c| c.bootstrapped.contains(&node));
-        let layouts = placement.writers(vnode.partition);
-        let mut layouts = layouts.zip(std::iter::once(true).chain(bootstrapped));
+        let mut layouts = placement
+            .writers(vnode.partition)
+            .zip(std::iter::once(true).chain(bootstrapped));
         layouts.all(|(replicas, had_data)| !had_data || replicas.iter().all(|r| r.node != node))
     }
 
-    /// Marks the vnodes that these layouts give to this node as incomplete. Call this before the
-    /// layouts are stored, so that the marks survive a crash too. Call it again before they are
-    /// used, because this node may know more keyspaces by then.
+    /// Marks the vnodes that `layouts` newly assigns to this node as incomplete. Call this before
+    /// persisting the layouts, so that the markers also survive a crash. Call it again before using
+    /// the layouts, because this node may know more keyspaces by then.
     pub(crate) fn mark_gained_vnodes(&mut self, layouts: &LayoutView) {
         if layouts.version() <= self.layouts.version() {
             return;
@@ -181,20 +194,23 @@ impl NodeContext {
         let me = self.config.me;
         let mut gained = Vec::new();
         for placement in self.buckets.placements() {
-            let next = placement.under(layouts, me);
-            let vnodes = (0..layouts.partitions()).map(|p| placement.vnode(Partition(p)));
-            let is_gained = |v: &VnodeId| next.is_replica(*v, me) && !placement.is_replica(*v, me);
-            gained.extend(vnodes.filter(is_gained));
+            let next = placement.for_layouts(layouts, me);
+            for partition in 0..layouts.partitions() {
+                let vnode = placement.vnode(Partition(partition));
+                if next.is_replica(vnode, me) && !placement.is_replica(vnode, me) {
+                    gained.push(vnode);
+                }
+            }
         }
         self.replica.mark_incomplete(&gained);
     }
 
-    /// Begins to count exchanges for the latest layout. Earlier ones do not count, because the
-    /// other replica was not fenced. All new vnodes are incomplete, even if they have old data from
-    /// an earlier layout. A vnode may be complete at once, because it has no sources.
+    /// Starts the bootstrap for the latest layout. Earlier exchanges are discarded, because the
+    /// other replica was not yet fenced. All new vnodes are marked incomplete, even if they have
+    /// old data from an earlier layout. A vnode without sources may become complete immediately.
     pub(crate) fn begin_bootstrap(&mut self) {
-        self.exchanged.clear();
-        self.update_staying_vnodes();
+        self.freshness.reset_all_recoveries();
+        self.update_retained_vnodes();
         let me = self.config.me;
         let mut new = self.own_vnodes();
         new.retain(|v| !self.replica.is_incomplete(*v) && self.is_new_on(*v, me));
@@ -202,21 +218,24 @@ impl NodeContext {
         self.complete_recovered_vnodes();
     }
 
-    /// Handles a keyspace that is new to this node. This node may have lost data of the set. Or
-    /// other nodes may have stored data in it during the layout change.
+    /// Handles a keyspace that this node has just learned of. Its vnodes may be incomplete, either
+    /// because this node lost the keyspace's data, or because other nodes wrote to it during a
+    /// layout change.
     ///
-    /// The second case is impossible if this node has already reported that it is bootstrapped.
-    /// Before that, it had compared bucket tables with every node of the old layout. So the
-    /// keyspace was created later, and all its writes have met their quorums in the new layout.
+    /// The second case is impossible once this node has reported that it is bootstrapped, because
+    /// it compared bucket tables with every node of the old layout before that. The keyspace must
+    /// therefore have been created later, and all its writes have met their quorums in the new
+    /// layout.
     pub(crate) fn on_new_keyspace(&mut self, keyspace: KeyspaceId) {
-        self.update_staying_vnodes();
+        self.update_retained_vnodes();
         let me = self.config.me;
-        // The cluster's own set is new at its first write, which may come long after a loss. If the
-        // set had data before the loss, the comparison of bucket tables would have shown it.
+        // The cluster's internal keyspace appears at its first write, which may come long after a
+        // loss. Had it held data before the loss, the bucket table comparison would have revealed
+        // it.
         let placement = self.buckets.placement(keyspace);
-        let is_first_write = placement.is_some_and(|p| p.keyspace().is_of_cluster())
+        let is_first_write = placement.is_some_and(|p| p.keyspace().is_system_keyspace())
             && self.may(Permission::Coordinate);
-        // After vote recovery, this node knows every set that existed before the loss.
+        // After vote recovery, this node knows every keyspace that existed before the loss.
         let has_lost_state =
             self.replica.losses() > 0 && self.amnesia_up_to().is_none() && !is_first_write;
         let change = self.layouts.change();
@@ -234,8 +253,8 @@ impl NodeContext {
         self.layouts.throttle().is_paused() && self.is_bootstrapping(vnode)
     }
 
-    /// The rates at which this node is bootstrapped. An operator's throttle replaces the configured
-    /// ones.
+    /// Returns the bandwidth limits for this node's bootstrap. An operator's throttle overrides the
+    /// configured limits.
     pub(crate) fn bootstrap_rates(&self) -> BootstrapRates {
         let throttle = self.layouts.throttle().bytes_per_second;
         let rate = |configured| throttle.filter(|b| *b > 0).unwrap_or(configured).max(1);
@@ -245,8 +264,8 @@ impl NodeContext {
         }
     }
 
-    /// The number of vnodes that this node has bootstrapped for the latest layout, and the number
-    /// that it has to bootstrap in total. Both are 0 if no change is under way.
+    /// Returns the number of vnodes that this node has bootstrapped for the latest layout, and the
+    /// total that it must bootstrap. Both are 0 if no layout change is in progress.
     pub(crate) fn bootstrap_progress(&self) -> (usize, usize) {
         if self.layouts.change().is_none() {
             return (0, 0);

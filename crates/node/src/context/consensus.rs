@@ -1,11 +1,11 @@
-//! When this node may vote and propose for a linearizable vnode, and with which quorum. The rules
-//! are in `docs/design/linearizable.md`.
+//! Decides when this node may vote and propose for a linearizable vnode, and with which quorum. The
+//! rules are in `docs/design/linearizable.md`.
 
 use std::time::Duration;
 
 use quorate_protocol::{
-    AcceptorRow, Ballot, BucketId, ConsensusRequest, Get, LogEntry, MergeRequest, Options, Phase,
-    Proposal, Quorum, Rejection, ReplicaReply, Route, VnodeId, Vote,
+    AcceptorRow, Ballot, ConsensusRequest, Get, LogEntry, MergeRequest, Options, Phase, Proposal,
+    Quorum, Rejection, ReplicaReply, Route, VnodeId, Vote,
 };
 use quorate_ring::NodeId;
 
@@ -27,20 +27,24 @@ impl NodeContext {
         placement.is_some_and(|placement| placement.is_linearizable())
     }
 
-    /// The quorum of a round: a majority in each live layout (rule L11).
+    /// Returns the quorum for a Paxos round: a majority in each live layout (rule L11).
     ///
     /// # Errors
-    /// A rejection, if the reachable nodes cannot meet it.
+    /// Fails if too few nodes are reachable to form the quorum.
     pub(crate) fn consensus_quorum(&self, vnode: VnodeId) -> Result<QuorumSpec, Rejection> {
-        let placement = self.buckets.placement(vnode.keyspace).into_iter();
-        let layouts = placement.flat_map(|placement| placement.writers(vnode.partition));
-        let majorities = layouts.filter(|all| !all.is_empty()).map(majority_of);
-        let quorum = majorities.fold(QuorumSpec::default(), QuorumSpec::and);
+        let quorum = self
+            .buckets
+            .placement(vnode.keyspace)
+            .into_iter()
+            .flat_map(|placement| placement.writers(vnode.partition))
+            .filter(|replicas| !replicas.is_empty())
+            .map(majority_of)
+            .fold(QuorumSpec::default(), QuorumSpec::and);
         self.check_reachable(&quorum)?;
         Ok(quorum)
     }
 
-    /// Rejects unless this node may be the proposer of a vnode now.
+    /// Checks that this node may currently act as a vnode's proposer.
     pub(crate) fn check_may_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
         if !self.is_replica(vnode) {
             let version = self.layouts.version();
@@ -55,7 +59,7 @@ impl NodeContext {
         self.check_clock()
     }
 
-    /// Rejects if this node steps aside for another primary, or may not propose at all.
+    /// Fails if this node may not propose, or should defer to another primary.
     pub(crate) fn check_should_propose(&self, vnode: VnodeId) -> Result<(), Rejection> {
         self.check_may_propose(vnode)?;
         self.check_owner_clock(vnode)?;
@@ -67,7 +71,7 @@ impl NodeContext {
         self.check_duel_backoff(vnode)
     }
 
-    /// Rejects if this node's clock is an outlier, and another primary can take over (rule L13).
+    /// Fails if this node's clock is an outlier and another primary can take over (rule L13).
     pub(crate) fn check_owner_clock(&self, vnode: VnodeId) -> Result<(), Rejection> {
         if self.is_clock_outlier()
             && self
@@ -83,10 +87,11 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Rejects during a backoff. After a recurring duel, it has no time limit, because each return
-    /// of this node would restart all lock leases.
+    /// Fails while this node is backing off from a proposer duel. After a recurring duel, the
+    /// backoff has no time limit, because all lock leases would restart each time this node took
+    /// over again.
     pub(crate) fn check_duel_backoff(&self, vnode: VnodeId) -> Result<(), Rejection> {
-        if self.duels.is_recent(vnode, self.now)
+        if self.duels.is_backing_off(vnode, self.now)
             || (self.duels.is_recurring(vnode) && self.successors(vnode).next().is_some())
         {
             return Err(Rejection::Recovering("key owner is unreachable".to_owned()));
@@ -116,23 +121,24 @@ impl NodeContext {
             .filter(move |node| self.can_take_over(vnode, *node))
     }
 
-    /// Rejects if this node's disk is nearly full, and another replica with room is up. That one
-    /// should be the owner. Otherwise gets and puts would move the ownership back and forth.
+    /// Fails if this node's disk is nearly full and another replica with free space is up. That
+    /// replica should be the owner, or gets and puts would move the ownership back and forth.
     pub(crate) fn check_owner_space(&self, vnode: VnodeId) -> Result<(), Rejection> {
         let placement = self.buckets.placement(vnode.keyspace).into_iter();
         let mut readers = placement.flat_map(|placement| placement.readers(vnode.partition));
-        let has_capacity = |replica: &ReplicaNode| {
-            let peer = self.peers.get(&replica.node);
-            peer.is_some_and(|peer| peer.up && peer.full.is_none())
-        };
-        if self.replica.is_full() && readers.any(has_capacity) {
+        let has_peer_with_space = readers.any(|replica| {
+            self.peers
+                .get(&replica.node)
+                .is_some_and(|peer| peer.up && peer.full.is_none())
+        });
+        if self.replica.is_full() && has_peer_with_space {
             self.replica.check_space()?;
         }
         Ok(())
     }
 
-    /// Handles the loss of this node's term to a rival's `ballot`. Backs off if the likely cause is
-    /// a cut link of this node, because ownership cannot end such a duel.
+    /// Handles the preemption of this node's term by a rival's `ballot`. Backs off if the likely
+    /// cause is a broken link to this node, because write ownership cannot resolve such a duel.
     pub(crate) fn back_off_from_duel(&mut self, vnode: VnodeId, ballot: Ballot) {
         let unreachable: Vec<NodeId> = self
             .peers
@@ -161,8 +167,7 @@ impl NodeContext {
     /// exchanges that began at `since` or later (rule L5).
     pub(crate) fn has_caught_up(&self, vnode: VnodeId, since: Time) -> bool {
         let has_exchanged = |node: NodeId| {
-            let began = self.exchanged_with_intact.get(&(vnode, node));
-            node == self.config.me || began.is_some_and(|at| *at >= since)
+            node == self.config.me || self.freshness.has_exchanged_with_intact(vnode, node, since)
         };
         self.buckets
             .placement(vnode.keyspace)
@@ -172,7 +177,7 @@ impl NodeContext {
             })
     }
 
-    /// Replies to another node's proposer.
+    /// Handles a Paxos request from another node's proposer.
     pub(crate) fn on_consensus(&mut self, waiter: Waiter, request: &ConsensusRequest) {
         if let Waiter::Peer(from, _) = waiter {
             self.duels
@@ -189,9 +194,10 @@ impl NodeContext {
         self.replica
             .member_state()
             .check_for(Permission::VoteInVnode, state)?;
-        let stale = |id: &BucketId| self.buckets.reject_stale(*id, request.vnode.keyspace);
         if let Phase::Accept { buckets, .. } = &request.phase
-            && let Some(rejection) = buckets.iter().find_map(stale)
+            && let Some(rejection) = buckets
+                .iter()
+                .find_map(|id| self.buckets.reject_stale(*id, request.vnode.keyspace))
         {
             return Err(rejection);
         }
@@ -231,7 +237,7 @@ impl NodeContext {
         let keys = adopted
             .changes()
             .map(|change| (change.bucket, &change.key[..]));
-        let rows = || self.replica.rows_of(vnode, keys);
+        let rows = || self.replica.rows_for_keys(vnode, keys);
         if !adopted.log.is_empty()
             && let Some(wait) = self.wait_for_rows(adopted.changes().count(), || None, rows)
         {
@@ -246,7 +252,7 @@ impl NodeContext {
         false
     }
 
-    /// Merges chosen entries into this node's records. It skips the changes of dropped buckets.
+    /// Merges chosen log entries into the local records, skipping changes to dropped buckets.
     pub(crate) fn merge_chosen(
         &mut self,
         vnode: VnodeId,
@@ -254,10 +260,14 @@ impl NodeContext {
     ) -> Result<(), Rejection> {
         for entry in entries {
             let mut changes = entry.changes.clone();
-            changes.retain(|change| !self.buckets.is_over(change.bucket, vnode.keyspace));
-            if !changes.iter().all(|c| self.buckets.is_named(c.bucket)) {
-                let why = "the consensus log references an unknown bucket";
-                return Err(Rejection::Recovering(why.to_owned()));
+            changes.retain(|change| {
+                !self
+                    .buckets
+                    .is_generation_dropped(change.bucket, vnode.keyspace)
+            });
+            if !changes.iter().all(|c| self.buckets.has_name_for(c.bucket)) {
+                let reason = "the consensus log references an unknown bucket";
+                return Err(Rejection::Recovering(reason.to_owned()));
             }
             self.replica.merge_chosen(&MergeRequest {
                 vnode,
@@ -271,16 +281,19 @@ impl NodeContext {
         Ok(())
     }
 
-    /// For each stalled log, a get that makes its owner finish the log (rule L9). A log that has
-    /// only changes of dropped buckets is truncated here. Call this once a second.
+    /// Returns one get per stalled log, which makes the owner finish that log (rule L9). A log that
+    /// only contains changes to dropped buckets is truncated instead. Call this once a second.
     pub(crate) fn gets_for_stalled_logs(&mut self) -> Vec<Get> {
         let mut gets = Vec::new();
         for vnode in self.replica.stalled_logs() {
             let Some(row) = self.replica.acceptor_row(vnode) else {
                 continue;
             };
-            let is_stale = |bucket| self.buckets.reject_stale(bucket, vnode.keyspace).is_some();
-            let live = row.accepted.changes().find(|one| !is_stale(one.bucket));
+            let live = row.accepted.changes().find(|change| {
+                self.buckets
+                    .reject_stale(change.bucket, vnode.keyspace)
+                    .is_none()
+            });
             if let Some(change) = live {
                 let key = String::from_utf8_lossy(&change.key);
                 let bucket = self.buckets.name_of(change.bucket);
@@ -293,7 +306,7 @@ impl NodeContext {
                         ..row.accepted
                     },
                 };
-                // After a failure of the disk, the log stays until the next start.
+                // If the disk has failed, the log remains until the next start.
                 let _ = self.replica.merge_acceptor_row(vnode, &truncated);
             }
         }

@@ -1,11 +1,11 @@
 //! Detects gray failures: nodes that are up, but slow, hanging or flapping. Decision 54 gives the
 //! reasons.
 //!
-//! Once a second, each node checks its own disk, and the peers that it monitors. Its commit reports
-//! are the probes, and carry its suspicions to all nodes. So connected nodes count the same votes.
+//! Once a second, each node checks its own disk and the peers that it monitors. Its commit reports
+//! serve as probes and carry its suspicions to all nodes, so connected nodes count the same votes.
 //!
-//! - A node is *suspected* if it says so itself, or if most of its observers in its own region or
-//!   in the other regions do.
+//! - A node is *suspected* if it reports a symptom itself, or if most of its observers in its own
+//!   region or in the other regions report one.
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
 //! - A suspected or full node is *degraded* for a vnode that has better owners.
 //! - A suspected node is *unhealthy* once its symptom persists. Only then is it reported.
@@ -27,18 +27,19 @@ use crate::time::Time;
 /// The shortest time between two rounds of checks.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// A probe or a commit is late from this delay on. It must not be shorter than the stall from which
-/// `docs/using/guarantees.md` calls a node slow, because another coordinator may leave a sibling.
+/// The delay at which a probe or a commit is considered late. It must not be shorter than the stall
+/// that `docs/using/guarantees.md` defines as slow, because switching to another coordinator may
+/// create a sibling.
 const LATE: Duration = Duration::from_millis(500);
 
-/// The same for a probe to another region. It is about twice the longest terrestrial round trip.
+/// Like [`LATE`], for a probe to another region: about twice the longest terrestrial round trip.
 const LATE_REMOTE: Duration = Duration::from_millis(750);
 
 /// A late node is an outlier if its delay is this many times that of the others.
 const OUTLIER_FACTOR: u32 = 4;
 
-/// A report counts this long. Over a congested link, reports arrive many seconds apart. Each idle
-/// peer adds two rounds, because idle peers get their reports in turn.
+/// How long a peer's health report remains valid. Over a congested link, reports arrive many
+/// seconds apart. Each idle peer adds two rounds, because idle peers get their reports round-robin.
 const REPORT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// After this many good rounds, earlier suspicions no longer prolong a probation.
@@ -47,17 +48,19 @@ const RELAPSE_ROUNDS: u32 = 120;
 /// The thresholds of one symptom, in rounds.
 struct SymptomThresholds {
     symptom: Symptom,
-    /// The bad rounds that raise a suspicion, and that confirm it.
+    /// The number of bad rounds that raises a suspicion, and the number that confirms it.
     suspect_at: u32,
     confirm_at: u32,
-    /// The good rounds in a row that reset the count before a suspicion, and that end a suspicion.
+    /// The number of consecutive good rounds that resets the count before a suspicion, and the
+    /// number that ends a suspicion.
     reset_after: u32,
     probation: u32,
-    /// How often relapses may double the probation.
+    /// How many times relapses may double the probation.
     doublings_max: u32,
 }
 
-/// A congested link may recover only because its node is avoided. So the probation backs off.
+/// The probation grows exponentially, because a congested link may recover only as long as its node
+/// is avoided.
 const SLOW: SymptomThresholds = SymptomThresholds {
     symptom: Symptom::Slow,
     suspect_at: 3,
@@ -103,7 +106,7 @@ struct FlapDamper {
 }
 
 impl FlapDamper {
-    /// Counts a round. Returns the suspicion that holds afterwards.
+    /// Records the outcome of a round, and returns the resulting suspicion.
     fn count(&mut self, rule: &SymptomThresholds, is_bad: bool) -> Option<Suspicion> {
         let was_suspected = self.bad_rounds >= rule.suspect_at;
         if is_bad {
@@ -129,7 +132,7 @@ impl FlapDamper {
 }
 
 /// A timed commit report. It queues behind replicated writes, and its reply waits for their
-/// commits. So it measures the whole path of a write.
+/// commits, so it measures the whole write path.
 #[derive(Debug)]
 struct Probe {
     id: RequestId,
@@ -137,16 +140,16 @@ struct Probe {
     responded_at: Option<Time>,
 }
 
-/// Observations of a peer, and its reports.
+/// This node's observations of a peer, and the peer's latest health report.
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     probe: Option<Probe>,
     /// The delay of the last round's probe. `None` for nodes that are down, idle or in other
     /// regions.
     delay: Option<Duration>,
-    /// The same for monitored nodes in other regions.
+    /// Like `delay`, for monitored nodes in other regions.
     remote_delay: Option<Duration>,
-    /// Whether its connection was lost in this round, without a planned stop.
+    /// Whether the connection to the peer was lost in this round, other than by a planned shutdown.
     was_lost: bool,
     slow: FlapDamper,
     slow_link: FlapDamper,
@@ -157,7 +160,7 @@ pub(crate) struct PeerHealth {
 }
 
 impl PeerHealth {
-    /// A commit report was sent. The first one of each round is timed.
+    /// Records that a commit report was sent. Only the first one of each round is timed.
     pub(crate) fn on_probe(&mut self, id: RequestId, sent_at: Time) {
         self.probe.get_or_insert(Probe {
             id,
@@ -172,24 +175,26 @@ impl PeerHealth {
         }
     }
 
-    /// Stores its latest report. Returns whether its votes have changed.
+    /// Stores the peer's latest report. Returns whether its suspicions have changed.
     pub(crate) fn on_report(&mut self, report: HealthReport, now: Time) -> bool {
         let has_changed = report.suspects != self.report.suspects;
-        (self.report, self.reported_at) = (report, now);
+        self.report = report;
+        self.reported_at = now;
         has_changed
     }
 
     pub(crate) fn on_down(&mut self, is_planned: bool) {
         self.was_lost |= !is_planned;
-        (self.probe, self.delay) = (None, None);
+        self.probe = None;
+        self.delay = None;
     }
 }
 
-/// This node's self-observations, and the result of all votes.
+/// This node's checks of its own disk, and the outcome of the cluster's health votes.
 #[derive(Debug, Default)]
 pub(crate) struct HealthMonitor {
     next_round_at: Time,
-    /// The oldest commit that waited for the disk in the last round.
+    /// The time of the oldest commit that was not yet durable in the last round.
     oldest_commit_at: Option<Time>,
     /// The median delay of the last round's probes.
     median_delay: Option<Duration>,
@@ -216,8 +221,8 @@ impl HealthMonitor {
     }
 }
 
-/// The worst suspicion that a majority of the voters has at least.
-fn of_majority(mut votes: Vec<Suspicion>, voters: usize) -> Option<Suspicion> {
+/// Returns the most severe suspicion that a majority of the voters shares or exceeds.
+fn majority_suspicion(mut votes: Vec<Suspicion>, voters: usize) -> Option<Suspicion> {
     votes.sort_unstable();
     votes.into_iter().rev().nth(voters / 2)
 }
@@ -227,7 +232,8 @@ fn is_outlier(delay: Duration, others: Duration) -> bool {
 }
 
 impl NodeContext {
-    /// Ends a round of checks, if it is time. The commit reports must follow.
+    /// Runs a round of health checks if one is due. The caller must send the commit reports
+    /// afterwards.
     pub(crate) fn check_health(&mut self) {
         if self.now >= self.health.next_round_at {
             self.health.next_round_at = self.now.after(ROUND);
@@ -237,13 +243,15 @@ impl NodeContext {
         }
     }
 
-    /// A round is bad if the disk has made no progress. An overloaded disk lags, but makes some.
+    /// Checks for hanging syncs. A round is bad only if the disk made no progress at all, since an
+    /// overloaded disk lags but still progresses.
     fn check_syncs(&mut self) {
-        let (health, oldest) = (&mut self.health, self.replica.oldest_commit_at());
+        let health = &mut self.health;
+        let oldest = self.replica.oldest_commit_at();
         let is_stuck = oldest.is_some() && oldest == health.oldest_commit_at;
         health.suspicion = health.syncs.count(&SYNCS_HANG, is_stuck);
         health.oldest_commit_at = oldest;
-        // An idle disk proves nothing, so it gets a sync to do.
+        // An idle disk gives no evidence of recovery, so force a sync.
         let symptom = health.suspected.get(&self.config.me).map(|s| s.symptom);
         if oldest.is_none()
             && matches!(
@@ -256,32 +264,42 @@ impl NodeContext {
         }
     }
 
-    /// Outlier detection. Only nodes of one region are comparable, so others have a fixed limit.
+    /// Detects peers whose probe delay is an outlier. Only nodes in the same region are comparable,
+    /// so remote nodes are checked against a fixed limit.
     fn check_peers(&mut self) {
-        let (now, monitored) = (self.now, self.monitoring.monitored());
-        let near = Vec::from_iter(
-            monitored
-                .iter()
-                .filter(|node| self.is_in_own_region(**node)),
-        );
+        let now = self.now;
+        let monitored = self.monitoring.monitored();
+        let local_peers: Vec<_> = monitored
+            .iter()
+            .filter(|node| self.is_in_own_region(**node))
+            .collect();
         let idle = self.peers.len().saturating_sub(monitored.len()) as u32;
         let is_member = self.layouts.nodes().contains(&self.config.me);
         let lifetime = REPORT_LIFETIME + 2 * idle * ROUND;
-        let (mut delays, mut is_any_stable) = (Vec::new(), false);
+        let mut delays = Vec::new();
+        let mut is_any_stable = false;
         for (node, peer) in self.peers.iter_mut() {
-            let (health, is_near) = (&mut peer.health, near.contains(&node));
-            let probe = health.probe.take().filter(|_| monitored.contains(node));
-            let delay = probe.map(|probe| probe.responded_at.unwrap_or(now).since(probe.sent_at));
-            health.delay = delay.filter(|_| is_near);
-            health.remote_delay = delay.filter(|_| !is_near);
+            let health = &mut peer.health;
+            let is_local = local_peers.contains(&node);
+            let delay = match health.probe.take() {
+                Some(probe) if monitored.contains(node) => {
+                    Some(probe.responded_at.unwrap_or(now).since(probe.sent_at))
+                }
+                _ => None,
+            };
+            health.delay = if is_local { delay } else { None };
+            health.remote_delay = if is_local { None } else { delay };
             delays.extend(health.delay);
-            health.was_lost &= is_near;
-            is_any_stable |= is_near && peer.up && !health.was_lost;
+            health.was_lost &= is_local;
+            is_any_stable |= is_local && peer.up && !health.was_lost;
             if now.since(health.reported_at) > lifetime {
                 health.report = HealthReport::default();
             }
-            // A node that has left gets no more reports, and would avoid an owner forever.
-            peer.full.take_if(|_| !is_member);
+            // A node that has left the cluster gets no more reports, so it would otherwise avoid a
+            // full owner forever.
+            if !is_member {
+                peer.full = None;
+            }
         }
         delays.sort_unstable();
         let median = delays.get(delays.len().saturating_sub(1) / 2).copied();
@@ -289,7 +307,7 @@ impl NodeContext {
         let is_well_connected = self.is_well_connected();
         for (_, peer) in self.peers.iter_mut() {
             let health = &mut peer.health;
-            // A probation counts only while the node is connected.
+            // The probation advances only while the peer is connected.
             if !peer.up && !health.was_lost && health.suspicion.is_some() {
                 continue;
             }
@@ -301,16 +319,20 @@ impl NodeContext {
             let has_slow_link = health.remote_delay >= Some(LATE_REMOTE)
                 && is_well_connected
                 && !health.report.is_saturated;
-            let slow = health.slow.count(&SLOW, is_slow);
-            let slow = slow.max(health.slow_link.count(&SLOW_LINK, has_slow_link));
+            let slow = health
+                .slow
+                .count(&SLOW, is_slow)
+                .max(health.slow_link.count(&SLOW_LINK, has_slow_link));
             health.suspicion = slow.max(health.flapping.count(&FLAPPING, has_flapped));
         }
     }
 
-    /// Whether this node is on the larger side of its slow links to other regions. Its own region
-    /// counts with at most as many nodes as it monitors in each other one.
+    /// Whether this node is on the majority side of its slow cross-region links. The local region
+    /// counts with at most as many nodes as this node monitors per remote region.
     fn is_well_connected(&self) -> bool {
-        let (mut local, mut prompt, mut late) = (1, 0, 0);
+        let mut local = 1;
+        let mut prompt = 0;
+        let mut late = 0;
         for health in self.peers.values().map(|peer| &peer.health) {
             local += usize::from(health.delay.is_some_and(|delay| delay < LATE));
             prompt += usize::from(health.remote_delay.is_some_and(|delay| delay < LATE));
@@ -319,12 +341,13 @@ impl NodeContext {
         local.min(FAR) + prompt > late
     }
 
-    /// This node's votes.
+    /// Returns this node's suspicions about itself and its peers.
     pub(crate) fn health_report(&self) -> HealthReport {
         let reads = self.host_stats.reads_hang.then_some(READS_HANG);
         let own = (self.config.me, reads.max(self.health.suspicion));
-        let peers = self.peers.iter();
-        let all = peers
+        let all = self
+            .peers
+            .iter()
             .map(|(node, peer)| (*node, peer.health.suspicion))
             .chain([own]);
         HealthReport {
@@ -336,7 +359,8 @@ impl NodeContext {
     /// Decides which nodes are suspected and avoided. Call this when a report or a connection has
     /// changed.
     pub(crate) fn count_health_votes(&mut self) {
-        let (me, own) = (self.config.me, self.health_report());
+        let me = self.config.me;
+        let own = self.health_report();
         let up = self.peers.iter().filter(|(_, peer)| peer.up);
         let reports = up.map(|(node, peer)| (*node, &peer.health.report));
         let mut votes: SmallMap<NodeId, SmallMap<NodeId, Suspicion>> = SmallMap::new();
@@ -348,33 +372,52 @@ impl NodeContext {
                 }
             }
         }
-        let verdict = |(node, mut votes): (NodeId, SmallMap<NodeId, Suspicion>)| {
-            let own = votes.remove(&node);
-            let is_remote = |vote: &Suspicion| vote.symptom == Symptom::SlowLink;
-            let (remote, local) = votes.values().copied().partition(is_remote);
-            let voters = self.monitoring.observers_of(node);
-            let voters = voters.unwrap_or_else(|| self.region_members(node).len() - 1);
-            let remote = of_majority(remote, self.monitoring.remote_observers_of(node));
-            let worst = own.max(of_majority(local, voters)).or(remote)?;
-            // A node whose disk hangs is also slow. It knows the cause best.
-            let symptom = own.unwrap_or(worst).symptom;
-            Some((node, Suspicion { symptom, ..worst }))
-        };
-        self.health.suspected = votes.into_iter().filter_map(verdict).collect();
-        // A slow link to other regions does not concern the requests within a region.
-        let suspected = self.health.suspected.iter();
-        let suspected = suspected
+        self.health.suspected = votes
+            .into_iter()
+            .filter_map(|(node, votes)| Some((node, self.tally_suspicions(node, votes)?)))
+            .collect();
+        // A slow link to other regions does not affect requests within a region.
+        let suspected = self
+            .health
+            .suspected
+            .iter()
             .filter(|(_, s)| s.symptom != Symptom::SlowLink)
             .map(|(node, _)| *node);
-        self.health.avoided = suspected.filter(|node| self.can_spare(*node)).collect();
+        self.health.avoided = suspected
+            .filter(|node| self.has_healthy_majority_without(*node))
+            .collect();
     }
 
-    /// Whether the healthy nodes are a majority in the region of a suspected one. For the only node
-    /// of a region, the whole cluster counts.
-    fn can_spare(&self, suspect: NodeId) -> bool {
+    /// Combines the votes about `node`, keyed by voter, into a verdict.
+    fn tally_suspicions(
+        &self,
+        node: NodeId,
+        mut votes: SmallMap<NodeId, Suspicion>,
+    ) -> Option<Suspicion> {
+        let self_reported = votes.remove(&node);
+        let (remote, local) = votes
+            .values()
+            .copied()
+            .partition(|vote| vote.symptom == Symptom::SlowLink);
+        let voters = self
+            .monitoring
+            .observers_of(node)
+            .unwrap_or_else(|| self.region_members(node).len() - 1);
+        let remote = majority_suspicion(remote, self.monitoring.remote_observers_of(node));
+        let worst = self_reported
+            .max(majority_suspicion(local, voters))
+            .or(remote)?;
+        // A node whose disk hangs also looks slow to its peers, so prefer its own diagnosis.
+        let symptom = self_reported.unwrap_or(worst).symptom;
+        Some(Suspicion { symptom, ..worst })
+    }
+
+    /// Whether a majority of the nodes in the suspect's region is healthy. If the suspect is the
+    /// only node in its region, the whole cluster counts instead.
+    fn has_healthy_majority_without(&self, suspect: NodeId) -> bool {
         let mut nodes = self.region_members(suspect);
         if nodes.len() == 1 {
-            nodes = Vec::from_iter(self.layouts.nodes());
+            nodes = self.layouts.nodes().into_iter().collect();
         }
         nodes
             .iter()
@@ -388,16 +431,17 @@ impl NodeContext {
         peer.map_or_else(|| self.replica.is_full(), |peer| peer.full.is_some())
     }
 
-    /// Whether a node is up, has disk space, and has no symptom that matters.
+    /// Whether a node is up, has disk space, and is not suspected. A slow link counts only if
+    /// `spans_regions` is set.
     fn is_healthy(&self, node: NodeId, spans_regions: bool) -> bool {
         let suspicion = self.health.suspected.get(&node);
         let is_suspect = suspicion.is_some_and(|s| spans_regions || s.symptom != Symptom::SlowLink);
         self.is_up(node) && !self.has_full_disk(node) && !is_suspect
     }
 
-    /// Whether a node is up, but counts as down for the ownership among these replicas, and for
-    /// rule A9. A node knows that its disk is full or hangs. Other symptoms are opinions, which
-    /// count only if most replicas are healthy.
+    /// Whether a node is up, but is treated as down when choosing the owner among `replicas`, and
+    /// for rule A9. A full or hanging disk is self-reported and always counts. Other symptoms are
+    /// observed by peers, and count only if most replicas are healthy.
     pub(crate) fn is_degraded(&self, node: NodeId, replicas: &[ReplicaNode]) -> bool {
         let spans_regions = || replicas.iter().any(|it| it.region != replicas[0].region);
         let is_outvoted = || {
@@ -417,17 +461,19 @@ impl NodeContext {
 
     /// Whether most of a vnode's replicas in a region are up and not degraded.
     pub(crate) fn has_working_majority(&self, region: u16, replicas: &[ReplicaNode]) -> bool {
-        let there = replicas.iter().filter(|it| it.region == region);
-        let works = |it: &&ReplicaNode| {
-            !it.is_dead && self.is_up(it.node) && !self.is_degraded(it.node, replicas)
-        };
-        there.clone().filter(works).count() > there.count() / 2
+        let in_region = replicas.iter().filter(|replica| replica.region == region);
+        let working = in_region.clone().filter(|replica| {
+            !replica.is_dead
+                && self.is_up(replica.node)
+                && !self.is_degraded(replica.node, replicas)
+        });
+        working.count() > in_region.count() / 2
     }
 
-    /// A node, and all others in its region.
-    fn region_members(&self, of: NodeId) -> Vec<NodeId> {
-        let (region, all) = (self.region_of(of), self.peers.keys().copied());
-        let all = all.chain([self.config.me]);
+    /// Returns all nodes in the region of `member`, including `member` itself.
+    fn region_members(&self, member: NodeId) -> Vec<NodeId> {
+        let region = self.region_of(member);
+        let all = self.peers.keys().copied().chain([self.config.me]);
         all.filter(|node| self.region_of(*node) == region).collect()
     }
 
@@ -435,15 +481,18 @@ impl NodeContext {
     /// peer counts as fast as the median.
     pub(crate) fn lags_behind(&self, node: NodeId) -> bool {
         let lag = self.replica.disk_lag(self.now);
-        let delay = || {
-            let peer = self.peers.get(&node)?;
-            if self.monitoring.is_idle(node) && self.is_in_own_region(node) {
-                self.health.median_delay
-            } else {
-                peer.health.delay
-            }
+        if lag < LATE {
+            return false;
+        }
+        let Some(peer) = self.peers.get(&node) else {
+            return false;
         };
-        lag >= LATE && delay().is_some_and(|delay| is_outlier(lag, delay) && delay < LATE)
+        let delay = if self.monitoring.is_idle(node) && self.is_in_own_region(node) {
+            self.health.median_delay
+        } else {
+            peer.health.delay
+        };
+        delay.is_some_and(|delay| is_outlier(lag, delay) && delay < LATE)
     }
 }
 
@@ -452,7 +501,7 @@ mod tests {
     use super::*;
 
     /// Raises a suspicion. Returns the number of good rounds that end it.
-    fn probation(damper: &mut FlapDamper) -> usize {
+    fn rounds_until_recovery(damper: &mut FlapDamper) -> usize {
         while damper.count(&SLOW, true).is_none() {}
         1 + std::iter::from_fn(|| damper.count(&SLOW, false)).count()
     }
@@ -461,11 +510,13 @@ mod tests {
     fn each_relapse_doubles_the_probation_until_the_node_is_stable() {
         let mut damper = FlapDamper::default();
         assert_eq!(
-            [(); 5].map(|()| probation(&mut damper)),
+            [(); 5].map(|()| rounds_until_recovery(&mut damper)),
             [5, 10, 20, 40, 40]
         );
-        (0..RELAPSE_ROUNDS).for_each(|_| _ = damper.count(&SLOW, false));
-        assert_eq!(probation(&mut damper), 5);
+        for _ in 0..RELAPSE_ROUNDS {
+            damper.count(&SLOW, false);
+        }
+        assert_eq!(rounds_until_recovery(&mut damper), 5);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Cooperative scheduling of *jobs*: work that is too long for one input. It is done in slices, and
 //! requests are served in between.
 //!
-//! The node decides everything on one thread. If it scanned many thousand records in one go, every
-//! request that arrives in the meantime would have to wait. So a slice does only a limited amount
-//! of work. `scheduler` decides when a class gets its next slice. The jobs of a class run
-//! round-robin, so that a short job does not wait for a long one to end.
+//! The node runs on a single thread, so scanning many thousands of records at once would delay
+//! every request that arrives meanwhile. Each slice therefore does a bounded amount of work.
+//! `scheduler` decides when a class gets its next slice. The jobs of a class run round-robin, so
+//! that a short job does not wait for a long one to finish.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,20 +27,21 @@ use crate::replica::read::scan::ScanJob;
 use crate::replica::recovery::rebuild::RebuildJob;
 use crate::time::Time;
 
-/// How long maintenance waits after a failed read of the disk, or if the disk is behind with its
-/// writes. The usual causes, such as too many open files, last for seconds.
+/// How long maintenance backs off after a failed disk read, or when disk writes are backlogged. The
+/// usual causes, such as too many open files, last for seconds.
 pub(crate) const DISK_PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of jobs for which clients wait. The node rejects more, so that the accepted
-/// ones end in time. Each job holds up to a few megabytes.
+/// The maximum number of jobs on behalf of clients. Further jobs are rejected, so that the accepted
+/// ones finish in time. Each job holds up to a few megabytes.
 const JOBS_MAX: usize = 32;
 
-/// The same for maintenance. These jobs are counted separately, so that they take no place from
-/// clients. The limit is high, because a node that has just returned gets several requests from
-/// each of its exchange partners at once.
+/// The maximum number of maintenance jobs. They are counted separately, so that they do not
+/// displace client jobs. The limit is high, because a node that has just come back gets several
+/// requests from each of its exchange partners at once.
 const MAINTENANCE_JOBS_MAX: usize = 1024;
 
-/// While work is deferred, a node accepts this many jobs of it. More would miss their deadlines.
+/// The maximum number of deferrable jobs while such work is being deferred. More would miss their
+/// deadlines.
 const DEFERRED_JOBS_MAX: usize = 8;
 
 /// A kind of work, and its progress.
@@ -60,20 +61,19 @@ pub(crate) enum Job {
     Reconcile(WorkClass, ReconcileJob),
     /// Returns the next records of a stream.
     Stream(StreamRequest),
-    /// Merges the records or tombstones that came back in the exchange of a vnode, or in its
-    /// stream.
+    /// Merges the records or tombstones received in a vnode's exchange or stream.
     Merge(WorkClass, VnodeId),
     /// Lists, confirms or purges tombstones. The request is checked again when it runs.
     Tombstones(WorkClass, Box<(Header, ReplicaRequest)>),
     /// Does one slice of the scrub.
     Scrub,
-    /// Computes the sums of the Merkle trees of these vnodes.
+    /// Computes the Merkle tree hashes of these vnodes.
     LoadHashes(Vec<VnodeId>),
-    /// Deletes residual tombstones that are not needed any more.
+    /// Deletes residual tombstones that are no longer needed.
     TrimResidual,
     /// Counts the keys with tombstones, for the status.
     CountTombstones(TombstoneCount),
-    /// Rebuilds the clock of a vnode from its records.
+    /// Rebuilds a vnode's dot clock from its records.
     Rebuild(RebuildJob),
     /// Deletes the data of a vnode that this node no longer holds.
     Cleanup(CleanupJob),
@@ -105,14 +105,14 @@ impl Job {
     }
 }
 
-/// A job in the queue, who waits for it, and its deadline.
+/// A queued job with its requester and deadline.
 #[derive(Debug)]
 pub(crate) struct QueuedJob {
-    /// Who gets the reply. `None` for work that the node does on its own account.
+    /// The recipient of the reply. `None` for work that the node started itself.
     pub(crate) waiter: Option<Waiter>,
     pub(crate) deadline: Time,
     pub(crate) job: Job,
-    /// Whether the next slice waits for the disk.
+    /// The disk read, if any, that the next slice is waiting for.
     pub(crate) prefetch: Prefetch,
 }
 
@@ -126,7 +126,7 @@ impl QueuedJob {
         }
     }
 
-    /// A job for which no request waits.
+    /// Creates a job that has no requester and never expires.
     fn without_deadline(job: Job) -> Self {
         QueuedJob::new(None, Time(u64::MAX), job)
     }
@@ -135,35 +135,41 @@ impl QueuedJob {
 /// The jobs of a node.
 #[derive(Debug, Default)]
 pub(crate) struct JobQueue {
-    /// The queue. The first job gets the next slice.
+    /// The first job gets the next slice.
     pub(crate) queue: VecDeque<QueuedJob>,
-    /// The purges of dropped buckets that wait for the current purge to end. Only one purge is in
-    /// the queue at a time, so that many of them do not slow down the other jobs.
+    /// Bucket purges that are waiting for the current one to finish. Only one purge is in `queue`
+    /// at a time, so that many purges do not slow down the other jobs.
     bucket_purges: VecDeque<BucketPurgeJob>,
-    /// Until when maintenance waits for the disk.
+    /// Maintenance jobs are paused until this time, to let the disk recover.
     backoff_until: Time,
 }
 
 impl JobQueue {
-    /// When a job can do its next slice. `None` while it waits for a prefetch.
+    /// Returns when a job can run its next slice, or `None` while it is waiting for a prefetch.
     fn due_at(&self, queued: &QueuedJob) -> Option<Time> {
-        let at = queued.job.is_maintenance().then_some(self.backoff_until);
-        (!queued.prefetch.is_waiting()).then(|| at.unwrap_or_default())
+        if queued.prefetch.is_waiting() {
+            None
+        } else if queued.job.is_maintenance() {
+            Some(self.backoff_until)
+        } else {
+            Some(Time::default())
+        }
     }
 
-    /// The class of each job that can do a slice, and when.
-    pub(crate) fn due(&self) -> impl Iterator<Item = (WorkClass, Time)> {
-        let queue = self.queue.iter();
-        queue.filter_map(|queued| Some((queued.job.class(), self.due_at(queued)?)))
+    /// Returns the class and due time of each job that is not waiting for a prefetch.
+    pub(crate) fn due_times(&self) -> impl Iterator<Item = (WorkClass, Time)> {
+        self.queue
+            .iter()
+            .filter_map(|queued| Some((queued.job.class(), self.due_at(queued)?)))
     }
 
-    /// Maintenance backs off, because a disk read failed or writes are backlogged.
+    /// Pauses maintenance jobs, because a disk read failed or writes are backlogged.
     pub(crate) fn back_off(&mut self, now: Time) {
         self.backoff_until = now.after(DISK_PAUSE);
     }
 
-    /// Drops the jobs that are past their deadline. Returns who waits for them. These must be
-    /// rejected now, because another node may have a longer timeout.
+    /// Drops the jobs that are past their deadline, and returns their requesters. The caller must
+    /// send them a rejection now, because another node may have a longer timeout.
     pub(crate) fn drop_expired(&mut self, now: Time) -> Vec<Waiter> {
         let is_expired = |queued: &QueuedJob| queued.deadline <= now;
         let expired = self.queue.iter().filter(|queued| is_expired(queued));
@@ -174,14 +180,14 @@ impl JobQueue {
 
     /// Takes the first job of a class that is due.
     pub(crate) fn next_job(&mut self, now: Time, class: WorkClass) -> Option<QueuedJob> {
-        let at = self.queue.iter().position(|queued| {
-            queued.job.class() == class && self.due_at(queued).is_some_and(|at| at <= now)
+        let index = self.queue.iter().position(|queued| {
+            queued.job.class() == class && self.due_at(queued).is_some_and(|due_at| due_at <= now)
         })?;
-        self.queue.remove(at)
+        self.queue.remove(index)
     }
 
-    /// Drops the jobs that would change or report vnodes that this node no longer holds. The nodes
-    /// that wait for them get no reply, and ask elsewhere.
+    /// Drops the jobs that would modify or report on vnodes that this node no longer holds. Their
+    /// requesters get no reply, and retry elsewhere.
     pub(crate) fn retain_jobs_of(&mut self, is_held: impl Fn(VnodeId) -> bool) {
         self.queue.retain(|queued| match &queued.job {
             Job::Root(request) => is_held(request.vnode),
@@ -189,9 +195,9 @@ impl JobQueue {
             Job::Stream(request) => is_held(request.vnode),
             Job::Parts(_, parts) => is_held(parts.vnode()),
             Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
-            // A new job continues, with the vnodes that this node holds now.
+            // A new job takes over, with the vnodes that this node holds now.
             Job::LoadHashes(_) => false,
-            // A `Merge` ends when its exchange is broken off.
+            // A `Merge` ends when its exchange is interrupted.
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(..)
@@ -205,7 +211,7 @@ impl JobQueue {
     }
 
     /// Adds a job that deletes the data of a vnode that this node no longer holds.
-    pub(crate) fn clean_up(&mut self, job: CleanupJob) {
+    pub(crate) fn add_cleanup(&mut self, job: CleanupJob) {
         self.queue
             .push_back(QueuedJob::without_deadline(Job::Cleanup(job)));
     }
@@ -218,14 +224,14 @@ impl JobQueue {
         }
     }
 
-    /// Whether such a job is in the queue.
-    pub(crate) fn has(&self, is_wanted: impl Fn(&Job) -> bool) -> bool {
+    /// Whether any queued job matches the predicate.
+    pub(crate) fn contains(&self, is_wanted: impl Fn(&Job) -> bool) -> bool {
         self.queue.iter().any(|queued| is_wanted(&queued.job))
     }
 
     /// Whether the data of a dropped bucket is being deleted.
     pub(crate) fn is_purging(&self) -> bool {
-        self.has(|job| matches!(job, Job::PurgeBucket(_)))
+        self.contains(|job| matches!(job, Job::PurgeBucket(_)))
     }
 
     /// How many partitions are left in all purges of dropped buckets.
@@ -238,21 +244,21 @@ impl JobQueue {
         all.map(BucketPurgeJob::partitions_left).sum()
     }
 
-    /// Puts the next purge of a dropped bucket into the queue.
+    /// Moves the next pending bucket purge into the queue.
     pub(crate) fn next_bucket_purge(&mut self) {
         let next = self.bucket_purges.pop_front().map(Job::PurgeBucket);
         self.queue.extend(next.map(QueuedJob::without_deadline));
     }
 
-    /// Drops the jobs of requesters that no longer wait. `gone` selects these requesters.
-    pub(crate) fn forget(&mut self, gone: impl Fn(&Waiter) -> bool) {
+    /// Drops the jobs whose requesters match `is_gone`.
+    pub(crate) fn drop_by_requester(&mut self, is_gone: impl Fn(&Waiter) -> bool) {
         self.queue
-            .retain(|queued| !queued.waiter.as_ref().is_some_and(&gone));
+            .retain(|queued| !queued.waiter.as_ref().is_some_and(&is_gone));
     }
 }
 
 impl NodeContext {
-    /// Accepts a job. Its reply goes to `waiter`, if the job is done before the deadline.
+    /// Queues a job. If it finishes before the deadline, its reply goes to `waiter`.
     ///
     /// # Errors
     /// [`Rejection::Overloaded`], if there are too many jobs already.
@@ -268,16 +274,20 @@ impl NodeContext {
         } else {
             JOBS_MAX
         };
-        let requested = self.jobs.queue.iter().filter(|t| t.waiter.is_some());
-        let alike = requested.filter(|t| t.job.is_maintenance() == is_maintenance);
+        let requested = self
+            .jobs
+            .queue
+            .iter()
+            .filter(|queued| queued.waiter.is_some());
+        let same_kind = requested.filter(|queued| queued.job.is_maintenance() == is_maintenance);
         let deferred = self
             .jobs
             .queue
             .iter()
-            .filter(|t| t.job.class().is_deferrable());
-        let is_deferred = job.class().is_deferrable() && self.scheduler.defers(self.now);
+            .filter(|queued| queued.job.class().is_deferrable());
+        let is_deferred = job.class().is_deferrable() && self.scheduler.is_deferring(self.now);
         let is_full =
-            alike.count() >= jobs_max || (is_deferred && deferred.count() >= DEFERRED_JOBS_MAX);
+            same_kind.count() >= jobs_max || (is_deferred && deferred.count() >= DEFERRED_JOBS_MAX);
         if waiter.is_some() && is_full {
             return Err(Rejection::Overloaded);
         }
@@ -287,15 +297,16 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Drops the jobs for which an unreachable node waited.
+    /// Drops the jobs requested by a node that has become unreachable.
     pub(crate) fn forget_jobs_of(&mut self, node: NodeId) {
-        self.jobs
-            .forget(|waiter| matches!(waiter, Waiter::Peer(of, _) if *of == node));
+        self.jobs.drop_by_requester(
+            |waiter| matches!(waiter, Waiter::Peer(requester, _) if *requester == node),
+        );
     }
 
-    /// Drops the job of a request of this node that has ended.
+    /// Drops the job of a local request that has ended.
     pub(crate) fn forget_own_job(&mut self, id: RequestId) {
         self.jobs
-            .forget(|waiter| matches!(waiter, Waiter::Local(of) if *of == id));
+            .drop_by_requester(|waiter| matches!(waiter, Waiter::Local(request) if *request == id));
     }
 }

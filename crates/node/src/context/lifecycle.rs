@@ -1,5 +1,5 @@
-//! The lifecycle state machine of a node. `permissions` says what each state allows, and
-//! `docs/design/lifecycle.md` draws the transitions.
+//! The lifecycle state machine of a node. `permissions` defines what each state allows, and
+//! `docs/design/lifecycle.md` has a diagram of the transitions.
 //!
 //! An empty directory is no evidence of a new cluster: its node may have lost its disk, and the
 //! layout in its files may be long retired. So a node that starts empty or has lost state sends a
@@ -25,23 +25,24 @@ use crate::config::DataLossCause;
 use crate::context::NodeContext;
 use crate::context::pending_requests::RequestPurpose;
 use crate::permissions::{MemberState, Permission, Role};
-use crate::replica::merkle::hashes::is_own_bucket;
+use crate::replica::merkle::hashes::is_internal_bucket;
 use crate::replica::metadata::{DataDirOrigin, LifecycleRow};
 use crate::time::Time;
 
-/// For how long the first founder admits further founders after it has admitted one. Waiting nodes
-/// ask every second. Later, a node may have stored data without ever reaching the first founder.
+/// How long the first founder keeps admitting founders after it has admitted one. Waiting nodes
+/// send a handshake every second. A node that arrives later may have stored data without ever
+/// reaching the first founder.
 const ADMISSION_TIME: Duration = Duration::from_secs(10);
 
-/// The inputs to this node's state, apart from rollback detection.
+/// The inputs that determine the lifecycle state, apart from rollback detection.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     row: LifecycleRow,
     /// The commit of the latest change to `row`.
     stored_at: Option<CommitSeq>,
-    /// The peers whose responses count.
+    /// The peers that have sent a valid handshake response.
     responded: BTreeSet<NodeId>,
-    /// Those of them that are intact.
+    /// The subset of `responded` that is intact.
     intact: BTreeSet<NodeId>,
     /// The newest layout version in any response.
     newest_version: u64,
@@ -79,7 +80,7 @@ impl Lifecycle {
 
 /// The permission that the coordinator of a request for this bucket needs.
 pub(crate) fn permission_to_coordinate(bucket: BucketId) -> Permission {
-    if is_own_bucket(bucket) {
+    if is_internal_bucket(bucket) {
         Permission::Administer
     } else {
         Permission::Coordinate
@@ -98,7 +99,7 @@ impl NodeContext {
         self.replica.member_state().allows(permission)
     }
 
-    /// Like [`NodeContext::may`], with the reason of a denial.
+    /// Like [`NodeContext::may`], but returns the reason for a denial.
     pub(crate) fn check(&self, permission: Permission) -> Result<(), Rejection> {
         self.replica.member_state().check(permission)
     }
@@ -112,13 +113,15 @@ impl NodeContext {
     /// The newest layout version under which this node may have cast a vote that it forgot. `None`
     /// until vote recovery has ended. From then on, it has also seen every peer's bucket table.
     pub(crate) fn amnesia_up_to(&self) -> Option<u64> {
-        let (row, losses) = (&self.lifecycle.row, Some(self.replica.losses()));
+        let row = &self.lifecycle.row;
+        let losses = Some(self.replica.losses());
         let has_recovered = !self.config.maintenance || row.recovered_after_losses == losses;
         has_recovered.then_some(row.amnesia_up_to)
     }
 
     fn role(&self) -> Role {
-        let (me, changes) = (self.config.me, &self.layouts.known().changes);
+        let me = self.config.me;
+        let changes = &self.layouts.known().changes;
         let is_bootstrapped = changes.iter().any(|c| c.bootstrapped.contains(&me));
         if self.layouts.node(me).is_none() {
             Role::NonMember
@@ -143,7 +146,7 @@ impl NodeContext {
             && self.lifecycle.newest_version <= self.layouts.version()
     }
 
-    /// Derives the state and the role. Call this whenever one of their inputs has changed.
+    /// Recomputes the lifecycle state and the role. Call this whenever one of their inputs changes.
     pub(crate) fn update_member_state(&mut self) {
         let state = if self.has_learned_cluster() {
             let limit = self
@@ -166,7 +169,8 @@ impl NodeContext {
             .is_none_or(|seq| self.replica.is_synced(seq))
     }
 
-    /// Changes the durable state. After a disk failure, the change lasts until the next start.
+    /// Updates and persists the lifecycle row. If the disk has failed, the update is lost at the
+    /// next start.
     fn update_lifecycle_row(&mut self, change: impl FnOnce(&mut LifecycleRow)) {
         change(&mut self.lifecycle.row);
         self.lifecycle.stored_at = Some(self.replica.store_lifecycle(&self.lifecycle.row));
@@ -183,7 +187,8 @@ impl NodeContext {
         } else if is_empty && self.config.is_founder {
             self.become_founder(DataDirOrigin::Intact);
         } else if is_empty {
-            // Stores the directory id. A crash changes nothing: peers report what was lost.
+            // Persists the directory id. A crash needs no handling here, because peers report any
+            // loss.
             self.update_lifecycle_row(|_| {});
             return false;
         }
@@ -197,7 +202,8 @@ impl NodeContext {
         });
     }
 
-    /// Whether nothing shows that this member of the first layout has had another directory.
+    /// Whether this node is an empty member of the first layout, with no evidence that it ever had
+    /// another data directory.
     fn may_be_founder(&self) -> bool {
         self.lifecycle.row.origin == DataDirOrigin::Empty
             && self.replica.losses() == 0
@@ -235,7 +241,7 @@ impl NodeContext {
 
     // ---- Handshakes ----
 
-    /// Sends a handshake to each reachable peer that has not responded as an intact one.
+    /// Sends a handshake to each reachable peer that has not yet responded that it is intact.
     pub(crate) fn send_handshakes(&mut self) {
         if self.has_learned_cluster() && self.amnesia_up_to().is_some() {
             return;
@@ -257,15 +263,18 @@ impl NodeContext {
         }
     }
 
-    /// This node's response to a handshake, without its part in layout Paxos. Also returns whether
-    /// it has just recorded the sender's directory, so that the response must wait for a sync.
+    /// Builds the response to a handshake, except for the layout Paxos promise. Also returns
+    /// whether the sender's directory id was just recorded, in which case the response must wait
+    /// for a sync.
     pub(crate) fn handshake_response(
         &mut self,
         from: NodeId,
         request: &HandshakeRequest,
     ) -> Result<(HandshakeResponse, bool), Rejection> {
-        let known = self.replica.first_directory(from);
-        let known = known.map_err(|error| crate::replica::unreadable(&error))?;
+        let known = self
+            .replica
+            .first_directory(from)
+            .map_err(|error| crate::replica::unreadable(&error))?;
         let mut needs_sync = false;
         if let (None, Some(directory)) = (known, request.directory) {
             needs_sync = self.replica.store_first_directory(from, directory).is_ok();
@@ -275,7 +284,8 @@ impl NodeContext {
             self.lifecycle.admits_until = self.now.after(ADMISSION_TIME);
             self.update_lifecycle_row(|row| row.origin = DataDirOrigin::Intact);
         }
-        let (layout_version, buckets) = (self.layouts.version(), &self.buckets);
+        let layout_version = self.layouts.version();
+        let buckets = &self.buckets;
         let response = HandshakeResponse {
             layout_version,
             is_intact: self.lifecycle.is_intact(),
@@ -287,7 +297,7 @@ impl NodeContext {
         Ok((response, needs_sync))
     }
 
-    /// Handles a peer's response. The caller has adopted its promise.
+    /// Handles a peer's handshake response. The caller has already adopted the promise in it.
     pub(crate) fn on_handshake_response(&mut self, from: NodeId, response: HandshakeResponse) {
         let lifecycle = &mut self.lifecycle;
         lifecycle.newest_version = lifecycle.newest_version.max(response.layout_version);
@@ -303,7 +313,7 @@ impl NodeContext {
         if response.admits_founders && self.may_be_founder() {
             self.become_founder(DataDirOrigin::Intact);
         }
-        self.on_table(response.buckets.unwrap_or_default());
+        self.merge_bucket_table(response.buckets.unwrap_or_default());
         self.lifecycle.responded.insert(from);
         if response.is_intact {
             self.lifecycle.intact.insert(from);
@@ -312,7 +322,7 @@ impl NodeContext {
 
     // ---- Transitions ----
 
-    /// Makes the transitions that the responses allow.
+    /// Performs the lifecycle transitions that the handshake responses so far allow.
     pub(crate) fn advance_lifecycle(&mut self) {
         // A pending response may come from the first founder.
         let may_be_admitted = self.may_be_founder()
@@ -325,7 +335,7 @@ impl NodeContext {
             && self.knows_layout()
             && self.has_enough_tables()
         {
-            // A member has stored data, or would have done so if it had run.
+            // A member with an empty directory has lost data, or has missed writes if it never ran.
             let is_member = matches!(self.role(), Role::Member | Role::Dead);
             if self.lifecycle.row.origin == DataDirOrigin::Empty
                 && is_member
@@ -334,7 +344,8 @@ impl NodeContext {
                 self.emit(Event::LossDetected);
                 self.record_loss(0);
             }
-            let (losses, was_intact) = (self.replica.losses(), self.lifecycle.is_intact());
+            let losses = self.replica.losses();
+            let was_intact = self.lifecycle.is_intact();
             self.update_lifecycle_row(|row| {
                 row.synced_after_losses = Some(losses);
                 if !was_intact {
@@ -363,25 +374,33 @@ impl NodeContext {
 
     /// Whether half of the other nodes are intact and have sent their bucket tables. Once all
     /// reachable nodes have responded, that half may include nodes that are not intact, because
-    /// they may never become so otherwise. In a cut-off region, half of its other nodes suffice.
+    /// they might otherwise never become intact. In a partitioned region, half of the region's
+    /// other nodes suffice.
     fn has_enough_tables(&self) -> bool {
         let responded = &self.lifecycle.responded;
         let intact = &self.lifecycle.intact;
-        let is_half = |some: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>| {
-            some.intersection(all).count() >= all.len().div_ceil(2)
+        let has_half_of = |subset: &BTreeSet<NodeId>, all: &BTreeSet<NodeId>| {
+            subset.intersection(all).count() >= all.len().div_ceil(2)
         };
-        let mut others = BTreeSet::from_iter(self.layouts.current().nodes().iter().map(|n| n.id));
+        let mut others: BTreeSet<_> = self
+            .layouts
+            .current()
+            .nodes()
+            .iter()
+            .map(|n| n.id)
+            .collect();
         others.retain(|node| *node != self.config.me && !self.layouts.is_dead(*node));
-        if is_half(intact, &others) || others.is_subset(responded) {
+        if has_half_of(intact, &others) || others.is_subset(responded) {
             return true;
         }
         // Other regions may still be connecting.
         if self.is_starting() || !(&others & &self.reachable).is_subset(responded) {
             return false;
         }
-        let mut near = others.clone();
-        near.retain(|node| self.is_in_own_region(*node));
-        is_half(responded, &others) || (!near.is_empty() && is_half(intact, &near))
+        let mut in_region = others.clone();
+        in_region.retain(|node| self.is_in_own_region(*node));
+        has_half_of(responded, &others)
+            || (!in_region.is_empty() && has_half_of(intact, &in_region))
     }
 
     /// Whether this node has adopted every vote that it may have forgotten. That needs all peers,
@@ -389,9 +408,11 @@ impl NodeContext {
     fn has_recovered_votes(&self) -> bool {
         let me = self.config.me;
         if self.replica.losses() == 0 {
-            // A node is proven new by a majority of the layout that it joins. Each of these nodes
-            // records only its first directory, so no second one can get such a majority.
-            let (current, intact) = (self.layouts.current(), &self.lifecycle.intact);
+            // A majority of the layout that a node joins can prove that the node is new. Each
+            // member records only the first directory id that it reports, so a second directory
+            // cannot get such a majority.
+            let current = self.layouts.current();
+            let intact = &self.lifecycle.intact;
             let confirmed = current.nodes().iter().filter(|n| intact.contains(&n.id));
             if self.role() == Role::NonMember {
                 return false;

@@ -1,15 +1,14 @@
-//! The state that all components of a node share: the settings, the layouts, the bucket table, the
-//! other nodes, the replica, the queue of jobs, and the outputs of the current input.
+//! State shared by all components of a node: the configuration, the layouts, the bucket table, the
+//! peers, the replica, the job queue, and the outputs of the current input.
 //!
-//! The node passes its [`NodeContext`] to each component as `cx`. No component keeps it.
+//! The node passes its [`NodeContext`] to each component as `cx`. Components never store it.
 //!
 //! Terminology: a replica sends a *reply* to its coordinator. A coordinator sends a *response* to a
 //! client, or to the node that forwarded the client's request.
 //!
-//! State belongs here if several components need it. A function belongs here if it needs only this
-//! state. Examples are functions that say whether a node is reachable, or that send a background
-//! request. The state and the decisions of a single mechanism belong in the folder of that
-//! mechanism.
+//! State belongs here if several components need it, and a function belongs here if it needs only
+//! that state, such as checking whether a node is reachable or sending a background request. State
+//! and logic specific to one mechanism belong in that mechanism's module.
 
 mod backlog;
 pub(crate) mod buckets;
@@ -17,6 +16,7 @@ pub(crate) mod clocks;
 pub(crate) mod commit_reports;
 pub(crate) mod completeness;
 mod consensus;
+mod freshness;
 pub(crate) mod health;
 pub(crate) mod jobs;
 mod lag_probe;
@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     BucketsRequest, Header, Message, Rejection, ReplicaReply, ReplicaRequest, RequestId, Response,
-    SupersededGenerations, VnodeId,
+    SupersededGenerations,
 };
 use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::DurableWatermark;
@@ -55,6 +55,7 @@ use crate::cluster::monitoring::HeartbeatTopology;
 use crate::cluster::target::KeyTarget;
 use crate::config::Config;
 use crate::context::commit_reports::CommitReporter;
+use crate::context::freshness::ReplicaFreshness;
 use crate::context::health::{HealthMonitor, PeerHealth};
 use crate::context::jobs::JobQueue;
 use crate::context::lifecycle::Lifecycle;
@@ -69,8 +70,9 @@ use crate::replica::{Replica, VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// A longer gap between two inputs is a stall, because the commit reports are due every second.
-const STALL_MIN: std::time::Duration = std::time::Duration::from_millis(1_100);
+/// A longer gap between two inputs means that the process stalled, because the commit report timer
+/// fires every second.
+const STALL_MIN: Duration = Duration::from_millis(1_100);
 
 /// The state that all components of a node share. See the [module](self).
 pub(crate) struct NodeContext {
@@ -80,7 +82,7 @@ pub(crate) struct NodeContext {
     started_at: Option<Time>,
     pub(crate) config: Config,
     pub(crate) layouts: LayoutView,
-    /// When this node learned of the latest layout, but at the earliest when it started.
+    /// When this node learned of the latest layout, or when it started if that is later.
     pub(crate) layout_learned_at: Option<Time>,
     /// All connected nodes, including nodes in no live layout.
     pub(crate) reachable: BTreeSet<NodeId>,
@@ -91,21 +93,21 @@ pub(crate) struct NodeContext {
     pub(crate) monitoring: HeartbeatTopology,
     commit_reports: CommitReporter,
     pub(crate) health: HealthMonitor,
-    /// The messages of this node to itself that it has not handled yet.
+    /// Unhandled messages from this node to itself.
     local: VecDeque<LocalMessage>,
     /// The outputs of the current input.
     out: Vec<Output>,
     pub(crate) jobs: JobQueue,
     pub(crate) scheduler: Scheduler,
     pub(crate) parked: ParkedQueue,
-    /// When this node last counted its keys with tombstones in a job, and the result.
+    /// The time and result of the latest background count of keys with tombstones.
     pub(crate) counted_tombstones: Option<(Time, u64)>,
     pub(crate) timeouts: AdaptiveTimeouts,
     next_id: u64,
     pub(crate) host_stats: HostStats,
-    /// The wall clocks of this node and of the others.
+    /// Tracks the skew between this node's wall clock and those of its peers.
     pub(crate) clocks: ClockSkewMonitor,
-    /// The majority that outvotes the wall clock of this node, as the disk has it.
+    /// The persisted majority of nodes whose wall clocks disagree with this node's.
     stored_outvoted_by: BTreeSet<NodeId>,
     regions: RegionTracker,
     /// Keyspaces that are new on this node. Their vnodes are compared with other replicas soon.
@@ -113,25 +115,11 @@ pub(crate) struct NodeContext {
     /// When this node last sent its layouts to each peer. The entry is removed when the peer
     /// replies with its own.
     layouts_sent_at: SmallMap<NodeId, Time>,
-    /// The replicas with which each vnode of this node has completed an exchange since the latest
-    /// layout change, and since the vnode became incomplete.
-    exchanged: BTreeMap<VnodeId, BTreeSet<NodeId>>,
-    /// When the last comparison began that found a pair of replicas equal, or made them equal. One
-    /// of the two is on this node.
-    pub(crate) last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
-    /// When each vnode of this node may last have missed writes. It rejected or dropped one, or it
-    /// took ownership of exclusive writes.
-    pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
-    /// For each linearizable vnode and other replica: when their last complete exchange began, if
-    /// that replica was intact then.
-    pub(crate) exchanged_with_intact: SmallMap<(VnodeId, NodeId), Time>,
+    pub(crate) freshness: ReplicaFreshness,
     pub(crate) duels: DuelTracker,
     /// The result of comparing this node's clock with the [`ClockSample`]s of its peers.
     owner_clock_vote: ClockVote,
-    /// When the last stall of this node ended. The other nodes may have gone on without it, and
-    /// requests may reach it before it notices that its connections are closed.
-    resumed_at: Option<Time>,
-    /// The maintenance requests without a reply.
+    /// Maintenance requests that are waiting for a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
     pub(crate) warning_limiter: WarningLimiter,
@@ -141,91 +129,92 @@ pub(crate) struct NodeContext {
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) up: bool,
-    /// When it last became reachable, or may have gone on without this node.
+    /// When the peer last became reachable, or last may have accepted writes without this node.
     pub(crate) up_since: Time,
-    /// When its last reply arrived.
+    /// When the peer's last reply arrived.
     pub(crate) replied_at: Time,
-    /// How often this node has lost its connection to it.
+    /// How many times this node has lost its connection to the peer.
     pub(crate) disconnects: u64,
-    /// The same for the other direction, according to its last report.
+    /// How many times the peer has lost its connection to this node, according to its last report.
     pub(crate) reported_disconnects: u64,
-    /// Whether it gets a commit report in the next round, even if it is idle.
+    /// Whether to send the peer a commit report in the next round, even if it is idle.
     pub(crate) is_report_due: bool,
-    /// Whether it has come up or gone down since this node started.
+    /// Whether the peer has come up or gone down since this node started.
     pub(crate) is_known: bool,
-    /// Until when it counts as stopping. No requests are forwarded to it before.
+    /// Until this time, the peer is considered to be shutting down and gets no forwarded requests.
     pub(crate) stopping_until: Time,
-    /// When it may be asked for its bucket table again, and how many requests it has not responded.
+    /// The earliest time for the next bucket table request, and the number of unanswered requests.
     pub(crate) table_retry: (Time, u32),
     pub(crate) health: PeerHealth,
-    /// Its clock, from its last reply to a commit report. It still counts while the peer is down.
+    /// The clock sample from the peer's last reply to a commit report. It remains valid while the
+    /// peer is down.
     pub(crate) clock: Option<ClockSample>,
-    /// How quickly it has been responding.
+    /// The peer's recent response times.
     pub(crate) stats: PeerStats,
-    /// The id of the secret with which it authenticates contexts, once it has reported it.
+    /// The id of the secret with which the peer authenticates causal contexts, once reported.
     pub(crate) secret: Option<u32>,
-    /// Set if it has reported that its disk is nearly full.
+    /// Set if the peer has reported that its disk is nearly full.
     pub(crate) full: Option<LowDiskSpace>,
 }
 
 impl Peer {
     pub(crate) fn new(distance: Distance) -> Self {
         Peer {
-            stats: PeerStats::at(distance),
+            stats: PeerStats::new(distance),
             ..Peer::default()
         }
     }
 }
 
-/// Who gets the response to a request.
+/// The recipient of a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReplyTo {
     Client(Caller),
     /// A node that forwarded its client's request.
     Node(NodeId, RequestId),
-    /// This node has sent the request only for its side effect.
+    /// No recipient: this node issued the request only for its side effect.
     Internal,
 }
 
-/// Who gets the reply of this node's replica. The reply may have to wait until everything that it
-/// reports is on disk.
+/// The recipient of a reply from the local replica. The reply may be held back until everything
+/// that it reports is on disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waiter {
-    /// This node itself, for this request.
+    /// The local coordinator, with the id of its request.
     Local(RequestId),
-    /// Another node, for the request that it sent with this id.
+    /// Another node, with the id of its request.
     Peer(NodeId, RequestId),
 }
 
-/// The messages of a node to itself. Its coordinator and its replica talk only by messages, so that
-/// partitions can later be distributed over threads.
+/// A message from a node to itself. The coordinator and the replica communicate only through
+/// messages, so that partitions can later be distributed over threads.
 pub(crate) enum LocalMessage {
-    /// To the replica: a request, as other nodes send it too.
+    /// To the replica: a request, in the same form that other nodes send.
     Request(RequestId, ReplicaRequest),
     /// To the replica: a client's write, for which it creates the dots.
     Write(RequestId, VnodeWrite),
-    /// To the coordinator: the wait of this request has ended.
+    /// To the coordinator: this request has finished waiting and can continue.
     Resume(RequestId),
     /// To the coordinator: the reply to a request.
     Reply(RequestId, ReplicaReply),
-    /// To the coordinator: the write is made, and can be sent to the other replicas.
+    /// To the coordinator: the write was applied locally and can be replicated.
     Written(RequestId, Vec<WriteResult>),
-    /// To the coordinator: the write was not made.
+    /// To the coordinator: the local replica rejected the write.
     WriteRejected(RequestId, Rejection),
-    /// To the coordinator: a request that is a part of another one has ended. The coordinator has
-    /// its result.
+    /// To the coordinator: a subrequest has finished. The coordinator already holds its result.
     SubrequestEnded,
 }
 
 /// The timeout to send with a request that must complete by `deadline`.
 pub(crate) fn remaining_ms(now: Time, deadline: Time) -> u32 {
-    // Never 0, because 0 stands for the default timeout.
-    let left: Duration = deadline.since(now);
-    u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)
+    // Never 0, because 0 selects the default timeout.
+    let remaining: Duration = deadline.since(now);
+    u32::try_from(remaining.as_millis())
+        .unwrap_or(u32::MAX)
+        .max(1)
 }
 
-/// Does the work of [`NodeContext::reply`], for callers that have borrowed other parts of the
-/// context.
+/// Implements [`NodeContext::reply`] for callers that have borrowed other parts of the context.
 fn deliver_reply(
     waiter: Waiter,
     reply: ReplicaReply,
@@ -239,7 +228,7 @@ fn deliver_reply(
 }
 
 impl NodeContext {
-    /// The state of a node that has just started. Request ids begin at `next_id` + 1.
+    /// Creates the context of a node that has just started. Request ids begin at `next_id` + 1.
     pub(crate) fn new(
         config: Config,
         layouts: LayoutView,
@@ -277,13 +266,9 @@ impl NodeContext {
             regions: RegionTracker::default(),
             new_keyspaces: Vec::new(),
             layouts_sent_at: SmallMap::new(),
-            exchanged: BTreeMap::new(),
-            last_equal_at: SmallMap::new(),
-            exchanged_with_intact: SmallMap::new(),
+            freshness: ReplicaFreshness::default(),
             duels: DuelTracker::default(),
             owner_clock_vote: ClockVote::Accepted,
-            resumed_at: None,
-            missed_writes_at: SmallMap::new(),
             pending_requests: BTreeMap::new(),
             rng,
             warning_limiter: WarningLimiter::default(),
@@ -292,20 +277,20 @@ impl NodeContext {
 
     // ---- Inputs and outputs ----
 
-    /// Begins the next input. Takes the vector `out`, and appends the outputs to it.
+    /// Starts processing an input. Takes over `out` as the buffer to which outputs are appended.
     pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) {
         std::mem::swap(&mut self.out, out);
         if self.started_at.is_some() && now.since(self.now) > STALL_MIN {
-            self.resumed_at = Some(now);
+            self.freshness.record_stall(now);
         }
         self.now = now;
         self.started_at.get_or_insert(now);
         self.layout_learned_at.get_or_insert(now);
     }
 
-    /// Ends the input. Puts the vector of [`NodeContext::begin_input`] back into `out`.
+    /// Finishes processing the input, and moves the output buffer back into `out`.
     pub(crate) fn end_input(&mut self, out: &mut Vec<Output>) {
-        self.replica.stamp_commits(self.now);
+        self.replica.timestamp_commits(self.now);
         self.replica.report_changes(&mut self.out);
         std::mem::swap(&mut self.out, out);
     }
@@ -320,12 +305,12 @@ impl NodeContext {
         self.out.push(Output::Event(event));
     }
 
-    /// Adds an output for which there is no method of its own.
+    /// Emits an output that has no dedicated method.
     pub(crate) fn output(&mut self, output: Output) {
         self.out.push(output);
     }
 
-    /// Sends a message to this node itself.
+    /// Queues a message from this node to itself.
     pub(crate) fn enqueue(&mut self, local: LocalMessage) {
         self.local.push_back(local);
     }
@@ -335,37 +320,38 @@ impl NodeContext {
         self.local.push_front(local);
     }
 
-    /// Takes the oldest message of this node to itself.
-    pub(crate) fn next_local(&mut self) -> Option<LocalMessage> {
+    /// Dequeues the oldest local message.
+    pub(crate) fn pop_local_message(&mut self) -> Option<LocalMessage> {
         self.local.pop_front()
     }
 
-    /// Whether this node has handled all its messages to itself.
-    pub(crate) fn has_no_local(&self) -> bool {
+    /// Whether the local message queue is empty.
+    pub(crate) fn is_local_queue_empty(&self) -> bool {
         self.local.is_empty()
     }
 
-    /// All commits up to `durable_up_to` are on disk. Sends the replies that waited for them.
+    /// Sends the replies that were waiting for the commits up to `durable_up_to` to reach the disk.
     pub(crate) fn on_durable(&mut self, durable_up_to: DurableWatermark) {
-        let (local, out) = (&mut self.local, &mut self.out);
+        let local = &mut self.local;
+        let out = &mut self.out;
         self.replica.advance(durable_up_to, |waiter, reply| {
             deliver_reply(waiter, reply, local, out);
         });
     }
 
-    /// The keyspaces that are new on this node since the last call.
+    /// Returns the keyspaces that this node has learned of since the last call.
     pub(crate) fn take_new_keyspaces(&mut self) -> Vec<KeyspaceId> {
         std::mem::take(&mut self.new_keyspaces)
     }
 
     // ---- Requests ----
 
-    /// The partition, replicas and settings that apply to a key.
+    /// Resolves the partition, replicas and settings that apply to a key.
     pub(crate) fn target(&self, bucket: &str, key: &str) -> KeyTarget {
         let (id, policy) = self.buckets.resolve(bucket);
         let (name, group) = policy
             .grouping
-            .placed_by(SupersededGenerations::bucket_of(bucket), key);
+            .partition_key(SupersededGenerations::bucket_of(bucket), key);
         let partition = self.layouts.partition_of(name, &group);
         KeyTarget {
             bucket: bucket.into(),
@@ -392,20 +378,20 @@ impl NodeContext {
         });
     }
 
-    /// Sends a reply of this node's replica to the node that asked, which may be this node itself.
+    /// Sends a reply from the local replica to the requester, which may be this node itself.
     pub(crate) fn reply(&mut self, waiter: Waiter, reply: ReplicaReply) {
         deliver_reply(waiter, reply, &mut self.local, &mut self.out);
     }
 
-    /// Sends a reply that may be based on any record. Like the result of a read, it waits until
-    /// everything that was committed is written.
+    /// Sends a reply that may depend on any record. Like the result of a read, it is held back
+    /// until all earlier commits are written.
     pub(crate) fn reply_when_written(&mut self, waiter: Waiter, reply: ReplicaReply) {
         if let Some((waiter, reply)) = self.replica.reply_when_all_written(reply, waiter) {
             self.reply(waiter, reply);
         }
     }
 
-    /// The header of a request to another node that must complete by `deadline`.
+    /// Builds the header for a request to another node that must complete by `deadline`.
     pub(crate) fn header(&self, deadline: Time) -> Header {
         let now = self.now;
         Header {
@@ -416,7 +402,7 @@ impl NodeContext {
     }
 
     /// Sends a request to a replica, which may be this node itself. Returns the request's id. The
-    /// request has no trace, and the receiver's default timeout.
+    /// request is not traced, and uses the receiver's default timeout.
     pub(crate) fn call(&mut self, to: NodeId, request: ReplicaRequest) -> RequestId {
         let id = self.fresh_id();
         if to == self.config.me {
@@ -431,8 +417,8 @@ impl NodeContext {
         id
     }
 
-    /// Asks a node for its bucket table. The node sends it only if the digests of both tables
-    /// differ.
+    /// Requests a node's bucket table. The node sends it only if its digest differs from the local
+    /// one.
     pub(crate) fn request_bucket_table(&mut self, node: NodeId) -> RequestId {
         let digest = self.buckets.digest();
         self.call(node, ReplicaRequest::Buckets(BucketsRequest { digest }))

@@ -1,11 +1,11 @@
 //! The wait queue for prefetch: requests are *parked* until their rows are cached. `node::prefetch`
 //! parks and resumes them.
 //!
-//! *Invariant:* parked work has not begun. It is like a message that the network has delayed, and
-//! passes all checks when it is resumed.
+//! *Invariant:* parked work has not started yet. Like a message delayed by the network, it goes
+//! through all checks when it is resumed.
 //!
-//! *Invariant:* reads and writes of one key are resumed in the order of their arrival. So a request
-//! is also parked if its rows are cached, but an earlier request for one of them is parked.
+//! *Invariant:* reads and writes of one key are resumed in arrival order. A request whose rows are
+//! cached is therefore also parked if an earlier request for one of those rows is parked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,17 +16,17 @@ use quorate_storage::{PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Priority
 use crate::context::{NodeContext, Waiter};
 use crate::time::Time;
 
-/// A request with more keys is prefetched even if the disk does not count as slow. If its keys were
-/// cold after all, it would stop the node for too long.
+/// A request with more keys than this is prefetched even if the disk is not considered slow,
+/// because it would block the node for too long if its keys turned out to be uncached.
 const KEYS_WITHOUT_PREFETCH_MAX: usize = 64;
 
-/// The memory that one row of a parked request takes besides its key, in bytes.
+/// The memory overhead per row of a parked request, excluding the key, in bytes.
 const ROW_BYTES: usize = 128;
 
-/// The parked work.
+/// Work that is waiting for its rows to be prefetched.
 #[derive(Debug)]
 pub(crate) enum ParkedWork {
-    /// A client's write. The coordinator has its state.
+    /// A client's write, whose state the coordinator holds.
     Write(RequestId),
     /// A request to this node's replica.
     Replica(Waiter, Box<(Header, ReplicaRequest)>),
@@ -34,12 +34,12 @@ pub(crate) enum ParkedWork {
     AdoptedLog(VnodeId),
 }
 
-/// The reason why a request must wait.
+/// What a parked request is waiting for.
 #[derive(Debug)]
 pub(crate) struct WaitCondition {
-    /// `None` if it waits only for earlier requests.
+    /// `None` if the request is waiting only for earlier requests.
     ticket: Option<PrefetchTicket>,
-    /// The rows for which it keeps its order.
+    /// The rows on which the request must not overtake earlier requests.
     rows: Vec<Row>,
 }
 
@@ -56,17 +56,17 @@ struct Entry {
 #[derive(Debug)]
 pub(crate) struct ResumedWork {
     pub(crate) work: ParkedWork,
-    /// How long it has waited. `None` if its deadline has come before its rows were prefetch.
+    /// How long the work was parked. `None` if its deadline passed before its rows were prefetched.
     pub(crate) waited: Option<Duration>,
 }
 
 /// The parked requests of a node.
 #[derive(Debug, Default)]
 pub(crate) struct ParkedQueue {
-    /// By a number that rises in the order of arrival.
+    /// Keyed by a sequence number that increases in arrival order.
     entries: BTreeMap<u64, Entry>,
     last: u64,
-    /// The entries that name each row.
+    /// The sequence numbers of the entries that access each row.
     by_row: BTreeMap<Row, BTreeSet<u64>>,
     deadlines: BTreeSet<(Time, u64)>,
     bytes: usize,
@@ -77,21 +77,17 @@ impl ParkedQueue {
         self.entries.len()
     }
 
-    /// The first deadline of a parked request.
+    /// Returns the earliest deadline of any parked request.
     pub(crate) fn expires_at(&self) -> Option<Time> {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// Takes the first request after number `after` that may continue, or whose deadline has come.
-    /// Sets `after` to its number.
+    /// Removes the first request after sequence number `after` that is ready or past its deadline,
+    /// and advances `after` to that request.
     pub(crate) fn take_next(&mut self, now: Time, after: &mut u64) -> Option<ResumedWork> {
-        let is_ready = |number: u64, WaitCondition { ticket, rows }: &WaitCondition| {
-            let is_first = |row| self.by_row[row].first() == Some(&number);
-            ticket.as_ref().is_none_or(PrefetchTicket::is_done) && rows.iter().all(is_first)
-        };
-        let mut rest = self.entries.range(*after + 1..);
-        let (number, _) =
-            rest.find(|(number, entry)| entry.deadline <= now || is_ready(**number, &entry.wait))?;
+        let (number, _) = self.entries.range(*after + 1..).find(|(number, entry)| {
+            entry.deadline <= now || self.is_ready(**number, &entry.wait)
+        })?;
         *after = *number;
         let entry = self.remove(*after)?;
         Some(ResumedWork {
@@ -100,13 +96,24 @@ impl ParkedQueue {
         })
     }
 
-    /// Takes all writes of clients, in the order of their arrival.
+    /// Whether an entry's prefetch has finished and no earlier entry accesses any of its rows.
+    fn is_ready(&self, number: u64, wait: &WaitCondition) -> bool {
+        wait.ticket.as_ref().is_none_or(PrefetchTicket::is_done)
+            && wait
+                .rows
+                .iter()
+                .all(|row| self.by_row[row].first() == Some(&number))
+    }
+
+    /// Removes all client writes, and returns them in arrival order.
     pub(crate) fn take_writes(&mut self) -> Vec<RequestId> {
-        let entries = self.entries.iter();
-        let writes = entries.filter_map(|(number, entry)| match entry.work {
-            ParkedWork::Write(id) => Some((*number, id)),
-            ParkedWork::Replica(..) | ParkedWork::AdoptedLog(_) => None,
-        });
+        let writes = self
+            .entries
+            .iter()
+            .filter_map(|(number, entry)| match entry.work {
+                ParkedWork::Write(id) => Some((*number, id)),
+                ParkedWork::Replica(..) | ParkedWork::AdoptedLog(_) => None,
+            });
         let (numbers, writes): (Vec<u64>, Vec<RequestId>) = writes.unzip();
         for number in numbers {
             self.remove(number);
@@ -131,9 +138,9 @@ impl ParkedQueue {
 }
 
 impl NodeContext {
-    /// What a read or write of this many keys has to wait for. `None` if it may continue now.
-    /// `rows` names what it looks up. `shortcut` may name a row that is enough without them. Both
-    /// are called only if the request may have to wait.
+    /// Returns what a read or write of `keys` keys must wait for, or `None` if it can proceed now.
+    /// `rows` returns the rows that it looks up, and `shortcut` may return a row that makes those
+    /// lookups unnecessary. Both are called only if the request may have to wait.
     pub(crate) fn wait_for_rows(
         &self,
         keys: usize,
@@ -145,30 +152,34 @@ impl NodeContext {
             return None;
         }
         let rows = rows();
-        let wanted = || self.replica.request_targets(&rows, shortcut());
-        let prefetch = || self.replica.prefetch(wanted(), Priority::Request);
-        let ticket = is_prefetched.then(prefetch).flatten();
-        let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));
-        (ticket.is_some() || is_behind()).then_some(WaitCondition { ticket, rows })
+        let ticket = if is_prefetched {
+            let targets = self.replica.request_targets(&rows, shortcut());
+            self.replica.prefetch(targets, Priority::Request)
+        } else {
+            None
+        };
+        let must_wait =
+            ticket.is_some() || rows.iter().any(|row| self.parked.by_row.contains_key(row));
+        must_wait.then_some(WaitCondition { ticket, rows })
     }
 
-    /// Like [`NodeContext::wait_for_rows`], for a request of maintenance. It keeps no order,
-    /// because requests of clients would have to wait behind it.
-    pub(crate) fn wait_in_background(
+    /// Like [`NodeContext::wait_for_rows`], for a maintenance request. Such a request is not
+    /// ordered with others, because client requests would then have to wait behind it.
+    pub(crate) fn wait_for_background_rows(
         &self,
-        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
+        targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> Option<WaitCondition> {
-        let ticket = self
-            .replica
-            .has_slow_reads()
-            .then(|| self.replica.prefetch(wanted(), Priority::Background))??;
+        if !self.replica.has_slow_reads() {
+            return None;
+        }
+        let ticket = self.replica.prefetch(targets(), Priority::Background)?;
         Some(WaitCondition {
             ticket: Some(ticket),
             rows: Vec::new(),
         })
     }
 
-    /// Rejects if no more work may be parked.
+    /// Fails with `Overloaded` if the queue of parked work is full.
     pub(crate) fn check_park_capacity(&self) -> Result<(), Rejection> {
         let limits = &self.config.limits;
         let is_full = self.parked.len() >= limits.parked_max
@@ -180,17 +191,16 @@ impl NodeContext {
         }
     }
 
-    /// Parks work whose data has this many bytes. Call [`NodeContext::check_park_capacity`] first.
+    /// Parks work with a payload of `bytes` bytes. Call [`NodeContext::check_park_capacity`] first.
     pub(crate) fn park(
         &mut self,
         work: ParkedWork,
         wait: WaitCondition,
-        bytes: usize,
+        mut bytes: usize,
         deadline: Time,
     ) {
         let parked = &mut self.parked;
         parked.last += 1;
-        let mut bytes = bytes;
         for row in &wait.rows {
             parked
                 .by_row

@@ -1,7 +1,7 @@
 //! The peer table: reachability, region and latency rank of each other node.
 //!
-//! Before a coordinator sends anything, it asks here whether the reachable nodes can meet the
-//! quorum of the request. `cluster::latency` has the estimates by which nodes are ranked.
+//! Before a coordinator sends anything, it checks here whether the reachable nodes can meet the
+//! request's quorum. The latency estimates used for ranking are in `cluster::latency`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,28 +9,29 @@ use std::time::Duration;
 use quorate_protocol::{RegionReplicas, Rejection, RequestId};
 use quorate_ring::NodeId;
 
-use crate::cluster::fallbacks::{FallbackAssignments, choose};
+use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
 use crate::cluster::latency::{PeerResponsiveness, PeerStats, RpcKind};
 use crate::cluster::quorum::{QuorumShortfall, QuorumSpec, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::host_stats::LowDiskSpace;
-use crate::replica::merkle::hashes::is_own_bucket;
+use crate::replica::merkle::hashes::is_internal_bucket;
 use crate::small_map::SmallMap;
 
-/// How long an exclusive write waits for the connection to a replica that probably runs. Running
-/// nodes connect much sooner.
+/// How long an exclusive write waits for a connection to a replica that is probably running.
+/// Running nodes connect much sooner.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A node that starts gets this time again for so many peers, because each costs two handshakes.
+/// At startup, a node allows another [`CONNECT_TIME_MAX`] per this many peers, because each peer
+/// costs two handshakes.
 const PEERS_PER_CONNECT_TIME: usize = 250;
 
-/// How long a reply of an idle peer proves the connection. It must be shorter than the silence
-/// after which the peer continues without this node.
+/// How long a reply from an idle peer proves that the connection is alive. It must be shorter than
+/// the timeout after which the peer continues without this node.
 const CONTACT_LIFETIME: Duration = Duration::from_millis(500);
 
 impl NodeContext {
-    /// Whether a node can be asked. This node itself can, unless its disk has failed.
+    /// Whether a node is reachable. This node counts as reachable unless its disk has failed.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
         if node == self.config.me {
             return self.replica.disk_failure().is_none();
@@ -46,19 +47,19 @@ impl NodeContext {
         })
     }
 
-    /// Whether another node is about to stop.
+    /// Whether a peer has announced that it is shutting down.
     pub(crate) fn is_stopping(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node);
         peer.is_some_and(|peer| peer.stopping_until > self.now)
     }
 
-    /// Whether this node has just started, and has not been connected to this other node yet.
+    /// Whether this node has just started and has not yet been connected to `node`.
     pub(crate) fn may_connect_soon(&self, node: NodeId) -> bool {
         let is_new = self.peers.get(&node).is_some_and(|peer| !peer.is_known);
         is_new && self.is_starting()
     }
 
-    /// Whether this node has just started, and may still be connecting to nodes that run.
+    /// Whether this node has just started, and may still be connecting to running peers.
     pub(crate) fn is_starting(&self) -> bool {
         let periods = 1 + self.peers.len() / PEERS_PER_CONNECT_TIME;
         self.started_at.map(|at| self.now.since(at)) < Some(CONNECT_TIME_MAX * periods as u32)
@@ -72,7 +73,7 @@ impl NodeContext {
             .collect()
     }
 
-    /// The reachable nodes, without this one.
+    /// The reachable nodes, excluding this one.
     pub(crate) fn up_peers(&self) -> Vec<NodeId> {
         let up = self.peers.iter().filter(|(_, peer)| peer.up);
         up.map(|(node, _)| *node).collect()
@@ -93,30 +94,34 @@ impl NodeContext {
         spec.map_or_else(|| format!("node {node}"), |spec| spec.name.clone())
     }
 
-    /// The reachable nodes among these replicas, except this one, the best first: prompt, slow,
-    /// unresponsive, and then avoided ones. Among equals, those in the same zone come first, then
-    /// those in the same region, then the fastest. A node without a valid latency estimate counts
-    /// as fast, so that it gets measured.
-    pub(crate) fn ranked(&self, replicas: &[ReplicaNode], kind: RpcKind) -> Vec<NodeId> {
-        let ranked = self.ranked_nodes(replicas.iter().map(|replica| replica.node), kind);
+    /// Ranks the reachable replicas other than this node, best first: responsive, slow,
+    /// unresponsive, and finally avoided nodes. Ties are broken by same zone, then same region,
+    /// then latency. A node without a valid latency estimate is treated as fast, so that it gets
+    /// measured.
+    pub(crate) fn rank_replicas(&self, replicas: &[ReplicaNode], kind: RpcKind) -> Vec<NodeId> {
+        let ranked = self.rank_nodes(replicas.iter().map(|replica| replica.node), kind);
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// The same for any nodes. Also returns the responsiveness of each.
-    pub(crate) fn ranked_nodes(
+    /// Like [`NodeContext::rank_replicas`], for arbitrary nodes. Also returns each node's
+    /// responsiveness.
+    pub(crate) fn rank_nodes(
         &self,
         nodes: impl Iterator<Item = NodeId>,
         kind: RpcKind,
     ) -> Vec<(PeerResponsiveness, NodeId)> {
-        let (now, limits) = (self.now, &self.config.limits);
-        let up = nodes.filter_map(|node| {
-            let peer = self.peers.get(&node).filter(|peer| peer.up)?;
-            Some((node, &peer.stats))
-        });
-        let up: Vec<(NodeId, &PeerStats)> = up.collect();
+        let now = self.now;
+        let limits = &self.config.limits;
+        let up: Vec<(NodeId, &PeerStats)> = nodes
+            .filter_map(|node| {
+                let peer = self.peers.get(&node).filter(|peer| peer.up)?;
+                Some((node, &peer.stats))
+            })
+            .collect();
         let responsive = up.iter().filter(|(_, s)| !s.is_unresponsive(now, limits));
         let best = responsive.filter_map(|(_, s)| s.mean_us(now, kind)).min();
-        let rank = |(node, stats): (NodeId, &PeerStats)| {
+        let mut ranked = Vec::with_capacity(up.len());
+        for (node, stats) in up {
             let is_avoided = self.health.avoids(node);
             let class = if is_avoided {
                 PeerResponsiveness::Unresponsive
@@ -124,14 +129,13 @@ impl NodeContext {
                 stats.responsiveness(now, kind, best.unwrap_or(0), limits)
             };
             let mean = stats.mean_us(now, kind).unwrap_or(0);
-            (is_avoided, class, stats.distance, mean, node)
-        };
-        let mut ranked: Vec<_> = up.into_iter().map(rank).collect();
+            ranked.push((is_avoided, class, stats.distance, mean, node));
+        }
         ranked.sort_unstable();
-        let ranked = ranked
+        ranked
             .into_iter()
-            .map(|(_, class, _, _, node)| (class, node));
-        ranked.collect()
+            .map(|(_, class, _, _, node)| (class, node))
+            .collect()
     }
 
     /// Whether a peer has been unresponsive for longer than a read waits before it escalates.
@@ -143,7 +147,7 @@ impl NodeContext {
             .is_none_or(|peer| peer.stats.is_unresponsive(earlier, limits))
     }
 
-    /// Records that another node is being asked.
+    /// Records that a request was sent to a peer, for latency tracking.
     pub(crate) fn record_request(&mut self, node: NodeId, id: RequestId, kind: RpcKind) {
         let now = self.now;
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -151,16 +155,16 @@ impl NodeContext {
         }
     }
 
-    /// After which time the response of a node is overdue.
-    pub(crate) fn expected(&self, node: NodeId, kind: RpcKind) -> Duration {
+    /// Returns the time after which a node's response is considered overdue.
+    pub(crate) fn overdue_after(&self, node: NodeId, kind: RpcKind) -> Duration {
         let limits = &self.config.limits;
         let peer = self.peers.get(&node);
         peer.map_or(limits.read_escalation_timeout, |peer| {
-            peer.stats.expected(kind, limits)
+            peer.stats.expected_latency(kind, limits)
         })
     }
 
-    /// Rejects a request whose quorum the reachable nodes cannot meet, before anything is sent.
+    /// Fails if too few nodes are reachable to meet the quorum. Runs before anything is sent.
     pub(crate) fn check_reachable(&self, needed: &QuorumSpec) -> Result<(), Rejection> {
         if let Some(reason) = self.replica.disk_failure() {
             return Err(Rejection::DiskFailed(reason.to_owned()));
@@ -192,7 +196,7 @@ impl NodeContext {
         needed: &QuorumSpec,
         sloppy: bool,
     ) -> Result<(), Rejection> {
-        if is_own_bucket(target.id) {
+        if is_internal_bucket(target.id) {
             return Ok(());
         }
         let full = |node: NodeId| self.peers.get(&node).filter(|peer| peer.up)?.full;
@@ -214,16 +218,16 @@ impl NodeContext {
         shortfall.map_or(Ok(()), |_| Err(Rejection::DiskFull { free, needed: room }))
     }
 
-    /// The rejection of a request for which too few replicas are reachable.
+    /// Builds the rejection for a request that has too few reachable replicas.
     pub(crate) fn unavailable(&self, shortfall: &QuorumShortfall) -> Rejection {
         Rejection::Unavailable {
             needed: shortfall.needed,
             responded: shortfall.responded,
-            regions: self.by_region(&shortfall.members),
+            regions: self.responses_by_region(&shortfall.members),
         }
     }
 
-    /// The rejection of a request if none of its replicas is reachable.
+    /// Builds the rejection for a request that has no reachable replica.
     pub(crate) fn no_replica_reachable(&self, replicas: impl Iterator<Item = NodeId>) -> Rejection {
         self.unavailable(&QuorumShortfall {
             needed: 1,
@@ -232,16 +236,19 @@ impl NodeContext {
         })
     }
 
-    /// The rejection of a request that needs the value of a key, if no complete primary has
-    /// responded.
-    pub(crate) fn no_primary(&self, target: &KeyTarget) -> Rejection {
+    /// Builds the rejection for a request that needs a key's value, but got no response from a
+    /// complete primary.
+    pub(crate) fn no_primary_rejection(&self, target: &KeyTarget) -> Rejection {
         self.no_replica_reachable(self.primaries(target.vnode).into_iter())
     }
 
-    /// The regions in which some of these replicas have not responded. `replicas` says for each
-    /// replica whether it has. Empty if the cluster has only one region.
-    pub(crate) fn by_region(&self, replicas: &SmallMap<NodeId, bool>) -> Vec<RegionReplicas> {
-        if self.regions.is_only_one() {
+    /// Counts the responses per region, for the regions in which some replica has not responded.
+    /// `replicas` maps each replica to whether it responded. Empty in a single-region cluster.
+    pub(crate) fn responses_by_region(
+        &self,
+        replicas: &SmallMap<NodeId, bool>,
+    ) -> Vec<RegionReplicas> {
+        if self.regions.is_single_region() {
             return Vec::new();
         }
         let mut regions: BTreeMap<&str, RegionReplicas> = BTreeMap::new();
@@ -259,7 +266,7 @@ impl NodeContext {
     }
 }
 
-/// The shortfall of a sloppy quorum among the nodes that satisfy `is_usable`.
+/// Returns how far the nodes that satisfy `is_usable` fall short of a sloppy quorum, if they do.
 fn sloppy_shortfall(
     target: &KeyTarget,
     needed: &QuorumSpec,
@@ -270,11 +277,12 @@ fn sloppy_shortfall(
     let mut chosen = FallbackAssignments::default();
     for replica in placement.primaries(target.vnode.partition) {
         if !is_usable(replica.node)
-            && let Some(fallback) = choose(fallbacks, *replica, |n| is_usable(n) && !chosen.has(n))
+            && let Some(fallback) =
+                choose_fallback(fallbacks, *replica, |n| is_usable(n) && !chosen.has(n))
         {
             chosen.add(fallback, *replica);
         }
     }
-    // `chosen` contains only usable nodes, so each of them fills its place.
-    needed.shortfall(|n, regional| is_usable(n) || chosen.of(n, regional).next().is_some())
+    // `chosen` contains only usable nodes, so each of them counts for the primary that it replaces.
+    needed.shortfall(|n, regional| is_usable(n) || chosen.replacing(n, regional).next().is_some())
 }

@@ -1,9 +1,9 @@
 //! The table of pending background RPCs: sends maintenance requests to replicas, and remembers the
 //! purpose of each until its reply arrives.
 //!
-//! The request may go to this node itself. `node::maintenance` passes the reply to the component
-//! that the [`RequestPurpose`] names. If the node is lost or the time is over, it tells that
-//! component that no reply will come.
+//! A request may be addressed to this node itself. `node::maintenance` routes the reply to the
+//! component that the [`RequestPurpose`] identifies, or notifies that component if the peer is lost
+//! or the request times out.
 
 use std::time::Duration;
 
@@ -15,39 +15,39 @@ use crate::context::{NodeContext, Waiter};
 use crate::replica::OwnedKey;
 use crate::time::Time;
 
-/// A maintenance request without a reply.
+/// A maintenance request that is waiting for its reply.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
-    /// The replica that was asked, which may be this node itself.
+    /// The recipient, which may be this node itself.
     pub(crate) of: NodeId,
     pub(crate) sent_at: Time,
-    /// When the reply counts as lost.
+    /// When the request times out.
     pub(crate) until: Time,
     pub(crate) purpose: RequestPurpose,
 }
 
-/// The purpose of a request.
+/// Identifies the component that is waiting for the reply to a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum RequestPurpose {
     CommitReport,
     Handshake,
-    /// To compare the roots of Merkle trees with the named node.
+    /// A comparison of Merkle tree roots with this node.
     Roots(NodeId),
-    /// For the exchange of this vnode.
+    /// The anti-entropy exchange of this vnode.
     Exchange(VnodeId),
     CheckMissing(OwnedKey),
     RepairRecord(OwnedKey),
-    /// For the round of tombstone garbage collection with this number.
+    /// The tombstone garbage collection round with this number.
     TombstoneGc(u64),
-    /// To delete the data of expired values.
+    /// The deletion of expired values' data.
     ExpiredData,
     Prune(OwnedKey),
-    /// For a repair that a client requested.
+    /// A repair that a client requested.
     Repair(RequestId, VnodeId),
 }
 
 impl RequestPurpose {
-    /// Names the purpose in the log. Its `Debug` form may contain a key.
+    /// Returns a name that is safe to log, unlike the `Debug` form, which may contain a key.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             RequestPurpose::CommitReport => "commit report",
@@ -63,7 +63,7 @@ impl RequestPurpose {
         }
     }
 
-    /// The vnode of the request, if the purpose names one.
+    /// The vnode that the request concerns, if the purpose specifies one.
     pub(crate) fn vnode(&self) -> Option<VnodeId> {
         match self {
             RequestPurpose::Exchange(vnode)
@@ -76,12 +76,12 @@ impl RequestPurpose {
     }
 }
 
-/// After this time, a reply counts as lost. If the other node has recently taken longer than that,
-/// it gets more time.
+/// The minimum timeout for maintenance requests. It is extended for a peer that has recently taken
+/// longer.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeContext {
-    /// Accepts a job for another replica, or rejects it.
+    /// Queues a job on behalf of another replica, or replies with a rejection if the queue is full.
     pub(crate) fn add_maintenance_job(&mut self, waiter: Waiter, job: Job) {
         let deadline = self.now.after(RESPONSE_TIMEOUT);
         if let Err(rejection) = self.add_job(Some(waiter), deadline, job) {
@@ -92,38 +92,38 @@ impl NodeContext {
     /// Sends a maintenance request to a replica, which may be this node itself.
     pub(crate) fn request_maintenance(
         &mut self,
-        of: NodeId,
-        what: MaintenanceRequest,
+        to: NodeId,
+        message: MaintenanceRequest,
         purpose: RequestPurpose,
     ) {
-        let request = ReplicaRequest::Maintenance(Box::new(what));
-        self.send_for_maintenance(of, request, purpose);
+        let request = ReplicaRequest::Maintenance(Box::new(message));
+        self.send_background_request(to, request, purpose);
     }
 
     /// Like [`NodeContext::request_maintenance`], for a request of any type.
-    pub(crate) fn send_for_maintenance(
+    pub(crate) fn send_background_request(
         &mut self,
-        of: NodeId,
+        to: NodeId,
         request: ReplicaRequest,
         purpose: RequestPurpose,
     ) {
         let now = self.now;
-        let id = self.call(of, request);
-        if let (RequestPurpose::CommitReport, Some(peer)) = (&purpose, self.peers.get_mut(&of)) {
+        let id = self.call(to, request);
+        if let (RequestPurpose::CommitReport, Some(peer)) = (&purpose, self.peers.get_mut(&to)) {
             peer.health.on_probe(id, now);
         }
         let until = match purpose {
-            // The client's request has a timeout of its own, which is not longer than this.
+            // The client's request has its own timeout, which is no longer than this.
             RequestPurpose::Repair(..) => now.after(self.config.limits.timeout_max),
-            _ if of == self.config.me => now.after(RESPONSE_TIMEOUT),
+            _ if to == self.config.me => now.after(RESPONSE_TIMEOUT),
             RequestPurpose::Exchange(vnode) => {
-                let shortest = RESPONSE_TIMEOUT * self.timeouts.backoff(of, vnode);
-                self.timeouts.begin(now, id, of, shortest)
+                let shortest = RESPONSE_TIMEOUT * self.timeouts.backoff(to, vnode);
+                self.timeouts.start_request(now, id, to, shortest)
             }
-            _ => self.timeouts.begin(now, id, of, RESPONSE_TIMEOUT),
+            _ => self.timeouts.start_request(now, id, to, RESPONSE_TIMEOUT),
         };
         let pending = PendingRequest {
-            of,
+            of: to,
             sent_at: now,
             until,
             purpose,
@@ -131,14 +131,14 @@ impl NodeContext {
         self.pending_requests.insert(id, pending);
     }
 
-    /// When the reply to each request counts as lost.
-    pub(crate) fn pending_requests_until(&self) -> impl Iterator<Item = Time> + '_ {
+    /// Returns the deadlines of all pending requests.
+    pub(crate) fn pending_request_deadlines(&self) -> impl Iterator<Item = Time> + '_ {
         self.pending_requests.values().map(|pending| pending.until)
     }
 
     /// Records that a request has timed out. Returns whether the previous exchange with that
     /// replica timed out too.
-    pub(crate) fn back_off(&mut self, id: RequestId) -> bool {
+    pub(crate) fn record_request_timeout(&mut self, id: RequestId) -> bool {
         if let Some(request) = self.pending_requests.get(&id)
             && let RequestPurpose::Exchange(vnode) = request.purpose
             && request.of != self.config.me
@@ -150,8 +150,8 @@ impl NodeContext {
         false
     }
 
-    /// The requests that match a condition.
-    pub(crate) fn pending_requests_that(
+    /// Returns the ids of the pending requests that match a predicate.
+    pub(crate) fn pending_requests_matching(
         &self,
         matches: impl Fn(&PendingRequest) -> bool,
     ) -> Vec<RequestId> {
@@ -167,13 +167,13 @@ impl NodeContext {
         &self,
         purpose: &RequestPurpose,
     ) -> impl Iterator<Item = NodeId> {
-        let pending = self.pending_requests.values();
-        pending
+        self.pending_requests
+            .values()
             .filter(move |entry| entry.purpose == *purpose)
             .map(|entry| entry.of)
     }
 
-    /// Whether this request is waiting for a reply from this node.
+    /// Whether request `id` is waiting for a reply from `from`.
     pub(crate) fn awaits_maintenance_reply(&self, id: RequestId, from: NodeId) -> bool {
         let pending = self.pending_requests.get(&id);
         pending.is_some_and(|entry| entry.of == from)
@@ -184,8 +184,9 @@ impl NodeContext {
         self.pending_requests.remove(&id)
     }
 
-    /// Drops the requests with this purpose, because their responses are not needed any more.
+    /// Drops the requests with this purpose, because their replies are no longer needed.
     pub(crate) fn forget_requests(&mut self, purpose: &RequestPurpose) {
-        self.pending_requests.retain(|_, a| a.purpose != *purpose);
+        self.pending_requests
+            .retain(|_, pending| pending.purpose != *purpose);
     }
 }

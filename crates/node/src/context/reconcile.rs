@@ -12,27 +12,28 @@ use crate::replica::rows::prefetch;
 use crate::replica::units::{cost, rejected};
 use crate::replica::{MergeSource, encoded};
 
-/// The cost of reading, merging and writing a key, in units. The bytes of its records cost extra.
+/// The fixed cost of reading, merging and writing a key, in work units. Record bytes are charged on
+/// top.
 pub(crate) const KEY_UNITS: usize = 30;
 
 /// The maximum size of the records in one reply, in bytes. A single record may be larger. The other
 /// replica then sends the remaining records again.
 pub(crate) const RETURNED_MAX: usize = 1024 * 1024;
 
-/// Merges the records that another replica has sent, and returns what this replica has then.
+/// Merges the records that another replica has sent, and returns the merged records.
 #[derive(Debug)]
 pub(crate) struct ReconcileJob {
     pub(crate) request: ReconcileRequest,
-    /// This replica's record of each finished key, after the merge. `None` if it equals the record
-    /// that was sent.
+    /// The merged record of each processed key, or `None` if it equals the received record.
     pub(crate) done: Vec<Option<Bytes>>,
     /// Whether the records contained anything that this node lacked.
     pub(crate) has_learned: bool,
     /// The size of the records that are returned, in bytes.
     pub(crate) returned: usize,
-    /// Whether the other replica bootstraps. It needs the records of this replica (rule R4), and
-    /// keeps its own. So this replica also responds if it has no room for them. In a final sync it
-    /// must reject, because the other replica deletes its records afterwards (rule R12).
+    /// Whether the other replica is bootstrapping. It needs the local records (rule R4) and keeps
+    /// its own, so this replica responds even if it has no space to store the received ones. In a
+    /// final sync it must reject instead, because the other replica deletes its records afterwards
+    /// (rule R12).
     is_for_bootstrap: bool,
 }
 
@@ -50,7 +51,7 @@ impl ReconcileJob {
         let next = self.request.records.iter().skip(self.done.len());
         let keys = next
             .take(units.div_ceil(KEY_UNITS))
-            .map(|theirs| (theirs.bucket, &theirs.key[..]));
+            .map(|received| (received.bucket, &received.key[..]));
         prefetch::prefetch_targets(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
@@ -66,25 +67,25 @@ impl ReconcileJob {
 }
 
 impl NodeContext {
-    /// Merges another replica's record of a key into this node's. Returns the result, encoded, and
-    /// whether this node's record changed. If the bucket's generation is over, this changes nothing
-    /// and returns nothing.
+    /// Merges another replica's record of a key into the local one. Returns the encoded result, and
+    /// whether the local record changed. If the bucket generation has ended, it changes nothing and
+    /// returns empty bytes.
     pub(crate) fn reconcile(
         &mut self,
         vnode: VnodeId,
-        theirs: &KeyRecord,
+        received: &KeyRecord,
         source: MergeSource,
     ) -> Result<(Bytes, bool), Rejection> {
-        if !self.may_touch(theirs.bucket, vnode.keyspace) {
+        if !self.is_accessible(received.bucket, vnode.keyspace) {
             return Ok((Bytes::new(), false));
         }
-        let (record, changed) = self.replica.reconcile(vnode, theirs, source)?;
+        let (record, changed) = self.replica.reconcile(vnode, received, source)?;
         Ok((encoded(&record), changed))
     }
 
-    /// Continues for about `units` units, and at least one key. Returns the reply once it is done.
-    /// If the job `is_late`, it replies with the keys that are done. So an exchange makes progress
-    /// even if the disk is too slow to merge a whole request in time.
+    /// Does about `units` units of work, and at least one key. Returns the reply once the job is
+    /// done. If the job `is_late`, it replies with the keys processed so far, so that an exchange
+    /// makes progress even if the disk is too slow to merge a whole request in time.
     pub(crate) fn reconcile_slice(
         &mut self,
         job: &mut ReconcileJob,
@@ -92,7 +93,7 @@ impl NodeContext {
         is_late: bool,
     ) -> Option<ReplicaReply> {
         let mut units = units.max(1);
-        while let Some(theirs) = job.request.records.get(job.done.len())
+        while let Some(received) = job.request.records.get(job.done.len())
             && job.returned < RETURNED_MAX
         {
             match units {
@@ -100,23 +101,24 @@ impl NodeContext {
                 0 => return None,
                 _ => {}
             }
-            let mut merged = self.reconcile(job.request.vnode, theirs, MergeSource::Replica);
+            let mut merged = self.reconcile(job.request.vnode, received, MergeSource::Replica);
             if job.is_for_bootstrap && matches!(merged, Err(Rejection::DiskFull { .. })) {
-                let record = self.replica.reconcile_dry_run(job.request.vnode, theirs);
+                let record = self.replica.reconcile_dry_run(job.request.vnode, received);
                 merged = record.map(|record| (encoded(&record), false));
             }
             match merged {
-                Ok((ours, changed)) => {
+                Ok((local, changed)) => {
                     job.has_learned |= changed;
-                    units = units.saturating_sub(KEY_UNITS + cost(&theirs.record) + cost(&ours));
-                    let returned = Some(ours).filter(|ours| *ours != theirs.record);
+                    units = units.saturating_sub(KEY_UNITS + cost(&received.record) + cost(&local));
+                    let returned = Some(local).filter(|local| *local != received.record);
                     job.returned += returned.as_ref().map_or(0, Bytes::len);
                     job.done.push(returned);
                 }
-                // Return what is merged so far. The other replica sends the rest again, so this key
-                // is the first one then.
+                // Return what has been merged so far. The other replica resends the rest, starting
+                // with this key.
                 Err(_) if !job.done.is_empty() => break,
-                // No records mean that the first one cannot be read. The other replica skips it.
+                // An empty reply means that the first record is unreadable, and the other replica
+                // skips it.
                 Err(Rejection::Corrupt(_)) => break,
                 Err(rejection) => return Some(rejected(rejection)),
             }

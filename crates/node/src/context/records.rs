@@ -1,8 +1,8 @@
-//! Work on this node's records that also needs the layouts, the bucket table or the settings. The
-//! replica itself does not know these.
+//! Operations on local records that also need the layouts, the bucket table or the configuration,
+//! none of which the replica knows.
 //!
-//! This module also begins the jobs that load the sums of Merkle trees, trim residual tombstones,
-//! count tombstones, and rebuild corrupt dot clocks.
+//! This module also starts the jobs that load Merkle tree hashes, trim residual tombstones, count
+//! tombstones, and rebuild corrupt dot clocks.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_storage::StorageError;
 
 use crate::cluster::target::KeyTarget;
-use crate::cluster::ttl::ttl;
+use crate::cluster::ttl::check_ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::tombstone_count::TombstoneCount;
@@ -35,20 +35,21 @@ impl NodeContext {
             Some(target) => self.replica.store_hint(target, merge, limit),
         };
         if let Err(Rejection::Overloaded | Rejection::DiskFull { .. }) = merged {
-            self.note_rejected(merge);
+            self.record_rejected_merge(merge);
         }
         merged
     }
 
-    /// This node has rejected or dropped a merge. So its replica is behind (rule R17).
-    pub(crate) fn note_rejected(&mut self, merge: &MergeRequest) {
+    /// Records that this node rejected or dropped a merge, which leaves its replica behind (rule
+    /// R17).
+    pub(crate) fn record_rejected_merge(&mut self, merge: &MergeRequest) {
         if merge.hint_for.is_none() {
-            self.missed_writes_at.insert(merge.vnode, self.now);
+            self.freshness.record_missed_writes(merge.vnode, self.now);
         }
     }
 
-    /// Makes the change of a client's write that this node coordinates, as a replica of the key or
-    /// as a fallback.
+    /// Applies a client write that this node coordinates, either as a replica of the key or as a
+    /// fallback.
     pub(crate) fn apply_client_write(
         &mut self,
         write: &VnodeWrite,
@@ -57,24 +58,26 @@ impl NodeContext {
             return self.replica.write(write).map(|(due, w)| (Some(due), w));
         };
         let limit = self.config.limits.hint_bytes_max;
-        let all = self.replica.hint_targets();
-        self.replica.write_as_fallback(write, targets, &all, limit)
+        let hint_targets = self.replica.hint_targets();
+        self.replica
+            .write_as_fallback(write, targets, &hint_targets, limit)
     }
 
-    /// How many keys have tombstones to garbage-collect.
+    /// Counts the keys whose tombstones await garbage collection.
     pub(crate) fn all_keys_with_tombstones(&self) -> usize {
         self.replica
             .count_all_tombstone_keys()
             .unwrap_or(usize::MAX)
     }
 
-    /// Whether this node once had a value of this write, and has neither the value nor a tombstone
-    /// now. If so, a replica that joins must not be sent the write. There are two possible reasons:
+    /// Whether this node once stored a value of this write, but now has neither the value nor a
+    /// tombstone. Such a write must not be sent to a joining replica. There are two possible
+    /// causes:
     ///
-    /// - The value was deleted since, and all replicas have purged the tombstone. The write would
-    ///   bring the value back.
+    /// - The value has since been deleted, and all replicas have purged the tombstone. The write
+    ///   would resurrect the value.
     /// - This node has lost the value. The joining replica gets it from the others.
-    pub(crate) fn is_gone_here(&mut self, vnode: VnodeId, change: &KeyChange) -> bool {
+    pub(crate) fn has_purged_or_lost(&mut self, vnode: VnodeId, change: &KeyChange) -> bool {
         let KeyChange {
             bucket,
             key,
@@ -87,59 +90,64 @@ impl NodeContext {
             return false;
         };
         // A record that cannot be read may lack the value.
-        let Ok(own) = self.replica.load_record(vnode, *bucket, key) else {
+        let Ok(local) = self.replica.load_record(vnode, *bucket, key) else {
             return true;
         };
-        let put = change.live().iter().map(|sibling| sibling.range.dot);
-        let absent = put.filter(|dot| own.find(*dot).is_none() && !own.tombstones().contains(*dot));
+        let dots = change.live().iter().map(|sibling| sibling.range.dot);
+        let absent =
+            dots.filter(|dot| local.find(*dot).is_none() && !local.tombstones().contains(*dot));
         self.replica.has_stored_any(vnode, absent)
     }
 
-    /// The expiry time that a write sets. This follows from the lifetime in the request, or else
-    /// from the bucket's `ttl`. `None` if there is neither.
+    /// Returns the expiry that a write sets: the one in the request, or else the bucket's `ttl`.
+    /// `None` if there is neither.
     pub(crate) fn new_expiry(
         &self,
         target: &KeyTarget,
-        lifetime: Option<ExpirySpec>,
+        expiry: Option<ExpirySpec>,
     ) -> Result<Option<ExpiryUpdate>, Rejection> {
-        // Operations on a CRDT change a part of it. So only the first one begins a new
-        // value, and each put does.
+        // The bucket's TTL applies to new values. Every put creates one, whereas a CRDT operation
+        // modifies an existing value unless it is the first.
         let default = target.policy.ttl_ms.map(if target.policy.values.has_items {
             ExpirySpec::MsIfNew
         } else {
             ExpirySpec::Ms
         });
-        let lifetime = lifetime.or(default);
-        let rule = match lifetime {
+        let expiry = expiry.or(default);
+        let rule = match expiry {
             Some(ExpirySpec::MsIfNew(_)) => ExpiryRule::IfNew,
             Some(ExpirySpec::MsAtLeast(_)) => ExpiryRule::AtLeast,
             _ => ExpiryRule::Set,
         };
-        let new = |at_ms| ExpiryUpdate { at_ms, rule };
-        if let Some(ExpirySpec::Until(at)) = lifetime
+        if let Some(ExpirySpec::Until(at_ms)) = expiry
             && target.policy.values.allows_any_expiry
         {
             self.check_clock()?;
-            return Ok(Some(new(Some(at))));
+            return Ok(Some(ExpiryUpdate {
+                at_ms: Some(at_ms),
+                rule,
+            }));
         }
-        lifetime
-            .map(|given| self.expiry_ms(given).map(new))
-            .transpose()
+        let Some(expiry) = expiry else {
+            return Ok(None);
+        };
+        let at_ms = self.expiry_ms(expiry)?;
+        Ok(Some(ExpiryUpdate { at_ms, rule }))
     }
 
-    /// When a value with this lifetime expires, in milliseconds since the Unix epoch. `None` if it
-    /// does not expire.
-    pub(crate) fn expiry_ms(&self, lifetime: ExpirySpec) -> Result<Option<u64>, Rejection> {
-        if lifetime == ExpirySpec::Unlimited {
+    /// Converts `expiry` to an absolute time in milliseconds since the Unix epoch. `None` if the
+    /// value never expires.
+    pub(crate) fn expiry_ms(&self, expiry: ExpirySpec) -> Result<Option<u64>, Rejection> {
+        if expiry == ExpirySpec::Unlimited {
             return Ok(None);
         }
         self.check_clock()?;
         let now_ms = self.replica.wall_clock().now_ms;
-        let most = now_ms.saturating_add(TTL_MAX.as_millis() as u64);
-        let expires_ms = match lifetime {
+        let latest_ms = now_ms.saturating_add(TTL_MAX.as_millis() as u64);
+        let expires_ms = match expiry {
             ExpirySpec::Unlimited => return Ok(None),
             ExpirySpec::Ms(ms) | ExpirySpec::MsIfNew(ms) | ExpirySpec::MsAtLeast(ms) => {
-                ttl(ms)?;
+                check_ttl(ms)?;
                 now_ms.saturating_add(ms)
             }
             ExpirySpec::Until(at) => at,
@@ -149,7 +157,7 @@ impl NodeContext {
                 "invalid expiry time: already expired".to_owned(),
             ));
         }
-        if expires_ms > most {
+        if expires_ms > latest_ms {
             return Err(Rejection::InvalidArgument(
                 "invalid expiry time: more than 10 years in the future".to_owned(),
             ));
@@ -157,22 +165,23 @@ impl NodeContext {
         Ok(Some(expires_ms))
     }
 
-    /// The number of keys that have a value on this node, in all buckets except the cluster's own.
-    /// `None` until the sums of all Merkle trees are loaded. That takes a while after a crash, and
-    /// a moment when this node gets more partitions.
+    /// Counts the keys that have a value on this node, excluding the cluster's internal bucket.
+    /// `None` until all Merkle tree hashes are loaded, which takes a while after a crash, and a
+    /// moment after this node gains partitions.
     ///
     /// A key whose value has expired, or whose bucket was dropped, counts until its record is
-    /// deleted. In buckets with `lww` values or CRDTs, a deleted key counts until the stored delete
+    /// deleted. In buckets with `lww` values or CRDTs, a deleted key counts until its delete marker
     /// is pruned.
     pub(crate) fn keys_held(&self) -> Option<u64> {
-        let own = self.own_vnodes().into_iter();
-        own.map(|vnode| Some(self.replica.hashes(vnode)?.keys()))
+        self.own_vnodes()
+            .into_iter()
+            .map(|vnode| Some(self.replica.hashes(vnode)?.keys()))
             .sum()
     }
 
-    /// Begins to load the sums of the Merkle trees that need it.
+    /// Starts a job that loads the hashes of the Merkle trees that are not loaded yet.
     pub(crate) fn begin_hash_load(&mut self) {
-        if self.jobs.has(|job| matches!(job, Job::LoadHashes(_))) {
+        if self.jobs.contains(|job| matches!(job, Job::LoadHashes(_))) {
             return;
         }
         let units = self.config.limits.slice_units;
@@ -183,8 +192,8 @@ impl NodeContext {
         }
     }
 
-    /// Continues to load the sums of these vnodes. Returns whether there is more to do. If a tree
-    /// cannot be read, the next job tries again.
+    /// Runs one slice of loading the Merkle tree hashes of `vnodes`. Returns whether work remains.
+    /// A tree that cannot be read is left to the next job.
     pub(crate) fn load_hashes_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
         let replica = &mut self.replica;
         while vnodes
@@ -195,10 +204,10 @@ impl NodeContext {
         !vnodes.is_empty()
     }
 
-    /// Begins to trim the residual tombstones, if there are any. The job ends with the first slice
-    /// that deletes none.
-    pub(crate) fn begin_trim(&mut self) {
-        let is_trimming = self.jobs.has(|job| matches!(job, Job::TrimResidual));
+    /// Starts a job that trims residual tombstones, if there are any. The job ends after the first
+    /// slice that deletes none.
+    pub(crate) fn begin_residual_tombstone_trim(&mut self) {
+        let is_trimming = self.jobs.contains(|job| matches!(job, Job::TrimResidual));
         if !is_trimming && self.replica.has_residual_tombstones() {
             let _ = self.add_job(None, Time(u64::MAX), Job::TrimResidual);
         }
@@ -207,11 +216,12 @@ impl NodeContext {
     /// Trims some residual tombstones. Returns whether to continue.
     pub(crate) fn trim_residual_tombstones(&mut self) -> bool {
         let buckets = &self.buckets;
-        self.replica
-            .trim_residual_tombstones(|(vnode, bucket, _)| buckets.is_over(*bucket, vnode.keyspace))
+        self.replica.trim_residual_tombstones(|(vnode, bucket, _)| {
+            buckets.is_generation_dropped(*bucket, vnode.keyspace)
+        })
     }
 
-    /// Begins to rebuild the dot clocks that were found to be corrupt.
+    /// Starts jobs that rebuild the dot clocks that were found to be corrupt.
     pub(crate) fn rebuild_clocks(&mut self) {
         for vnode in self.replica.clocks_to_rebuild() {
             let job = Job::Rebuild(RebuildJob::new(vnode));
@@ -226,10 +236,9 @@ impl NodeContext {
         }
     }
 
-    /// A job that rebuilds a dot clock has failed to read the disk. Returns whether the job
-    /// continues later. It ends if the data is corrupt. The vnode then has no clock until the next
-    /// start.
-    pub(crate) fn rebuild_later(&mut self, vnode: VnodeId, error: &StorageError) -> bool {
+    /// Handles a read error in a job that rebuilds a dot clock. Returns whether to retry later. If
+    /// the data is corrupt, the job ends, and the vnode has no dot clock until the next start.
+    pub(crate) fn on_rebuild_error(&mut self, vnode: VnodeId, error: &StorageError) -> bool {
         log_failure!(
             self,
             Cause::from(error),
@@ -242,14 +251,15 @@ impl NodeContext {
         error.is_transient()
     }
 
-    /// The number of keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`]. If the disk is slow,
-    /// this is the last count of a job, because the status must not wait for the disk.
+    /// Returns the number of keys with tombstones, capped at [`KEYS_WITH_TOMBSTONES_MAX`]. If the
+    /// disk is slow, it returns the last background count, because a status request must not wait
+    /// for the disk.
     pub(crate) fn keys_with_tombstones(&mut self) -> u64 {
-        // A count up to the limit takes milliseconds, and some commands poll the status.
-        let is_reusable = |(at, keys)| {
-            keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(at) < COUNT_TOMBSTONES_EVERY
-        };
-        if self.replica.has_slow_reads() || self.counted_tombstones.is_some_and(is_reusable) {
+        // Counting up to the cap takes milliseconds, and some commands poll the status.
+        let is_reusable = self.counted_tombstones.is_some_and(|(counted_at, keys)| {
+            keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(counted_at) < COUNT_TOMBSTONES_EVERY
+        });
+        if self.replica.has_slow_reads() || is_reusable {
             return self.counted_tombstones.map_or(0, |(_, keys)| keys);
         }
         let mut count = TombstoneCount::new(self);
@@ -258,12 +268,17 @@ impl NodeContext {
         count.keys
     }
 
-    /// Begins to count the keys with tombstones, if the disk is slow and the last count is old.
+    /// Starts a background count of the keys with tombstones, if the disk is slow and the last
+    /// count is stale.
     pub(crate) fn begin_tombstone_count(&mut self) {
-        let is_old = |(at, _)| self.now.since(at) >= COUNT_TOMBSTONES_EVERY;
+        let is_stale = self
+            .counted_tombstones
+            .is_none_or(|(counted_at, _)| self.now.since(counted_at) >= COUNT_TOMBSTONES_EVERY);
         if self.replica.has_slow_reads()
-            && self.counted_tombstones.is_none_or(is_old)
-            && !self.jobs.has(|job| matches!(job, Job::CountTombstones(_)))
+            && is_stale
+            && !self
+                .jobs
+                .contains(|job| matches!(job, Job::CountTombstones(_)))
         {
             let job = Job::CountTombstones(TombstoneCount::new(self));
             let _ = self.add_job(None, Time(u64::MAX), job);

@@ -1,14 +1,13 @@
 //! Reachability and replication lag of the other regions.
 //!
-//! Normally, the replication lag of a region is the time that a write takes to get there. This node
+//! Normally, a region's replication lag is the time that a write takes to get there. This node
 //! measures one write at a time, the *lag probe*.
 //!
-//! Suppose that this node cannot reach a majority of a partition's replicas in a region. From then
-//! on, reads there may miss writes, so the lag grows with time. The lag ends when a majority is
-//! reachable again, and this node has compared the partition with one of these replicas. If another
-//! lost replica returns later, the partition must be compared again. Each node of this region
-//! compares with another replica there. So the lag of the region is the longest that any node
-//! reports.
+//! When this node cannot reach a majority of a partition's replicas in a region, reads there may
+//! miss writes, so the lag grows with time. It resets once a majority is reachable again and this
+//! node has compared the partition with one of those replicas. If another lost replica returns
+//! later, the partition must be compared again. Each local node compares with a different remote
+//! replica, so a region's lag is the maximum that any node reports.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,16 +22,16 @@ use crate::host_stats::PeerLink;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// How long a probe counts, and how long it waits for replies.
+/// How long a lag sample remains valid, and how long a probe waits for replies.
 const RECENT: Duration = Duration::from_secs(60);
-/// The maximum number of probes that count. Between regions that are 100 ms apart, there are about
-/// ten probes per second.
+/// The maximum number of lag samples to keep. Between regions that are 100 ms apart, there are
+/// about ten probes per second.
 const LAG_SAMPLES_MAX: usize = 256;
-/// A standing queue is a backlog only if writes take this long. A fast link has many bytes in
-/// flight, too.
+/// A standing queue is reported as a backlog only if writes take at least this long, because a fast
+/// link also has many bytes in flight.
 const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
 
-/// The other regions of the live layouts.
+/// Tracks the remote regions of the live layouts.
 #[derive(Debug, Default)]
 pub(crate) struct RegionTracker {
     others: SmallMap<String, RegionState>,
@@ -41,24 +40,24 @@ pub(crate) struct RegionTracker {
 
 impl RegionTracker {
     /// Whether the cluster has only one region.
-    pub(crate) fn is_only_one(&self) -> bool {
+    pub(crate) fn is_single_region(&self) -> bool {
         self.others.is_empty()
     }
 }
 
 #[derive(Debug, Default)]
 struct RegionState {
-    /// Since when no node of the region is reachable.
+    /// When the region's last node became unreachable. `None` while any node is reachable.
     lost_at: Option<Time>,
     /// The vnodes whose replicas in the region may lack writes, and since when.
     behind: SmallMap<VnodeId, Time>,
-    /// The nodes that were unreachable when a vnode fell behind, and still are. The time is when
-    /// the vnode fell behind.
+    /// The nodes that have been unreachable since a vnode fell behind, with the time at which it
+    /// fell behind.
     away: SmallMap<NodeId, Time>,
-    /// How long recent probes took to reach all replicas there, and when each ended.
+    /// The end time of each recent probe, and how long it took to reach all replicas in the region.
     lags: VecDeque<(Time, Duration)>,
     queues: QueueTrend,
-    /// When a full queue has last dropped the copy of a write for the region.
+    /// When a full send queue last dropped a write for the region.
     dropped_at: Option<Time>,
 }
 
@@ -75,32 +74,39 @@ impl RegionState {
         let recent = self.lags.iter().filter(|(at, _)| now.since(*at) < RECENT);
         let mut lags: Vec<Duration> = recent.map(|(_, lag)| *lag).collect();
         lags.sort_unstable();
-        let at = (lags.len() * 99).div_ceil(100);
-        lags.get(at.checked_sub(1)?).copied()
+        let rank = (lags.len() * 99).div_ceil(100);
+        lags.get(rank.checked_sub(1)?).copied()
     }
 }
 
 impl NodeContext {
-    /// This node starts, and does not know yet what the other regions lack.
-    pub(crate) fn begin_regions(&mut self) {
+    /// Initializes region tracking at startup, when this node does not know yet which writes the
+    /// other regions lack.
+    pub(crate) fn init_region_tracking(&mut self) {
         self.update_regions();
-        self.fall_behind();
+        self.mark_lagging_vnodes();
     }
 
     /// Adds the regions that are new in the live layouts, and removes the ones that are gone.
     pub(crate) fn update_regions(&mut self) {
         let now = self.now;
         let own = self.region_of(self.config.me);
-        let names = self.layouts.nodes().into_iter().map(|n| self.region_of(n));
-        let names: BTreeSet<&str> = names.filter(|name| *name != own).collect();
+        let names: BTreeSet<&str> = self
+            .layouts
+            .nodes()
+            .into_iter()
+            .map(|n| self.region_of(n))
+            .filter(|name| *name != own)
+            .collect();
         let names: Vec<(String, bool)> = names
             .into_iter()
             .map(|name| (name.to_owned(), self.reaches_region(name)))
             .collect();
         let regions = &mut self.regions;
         regions.probe = None;
-        let is_left = |name: &String| names.iter().any(|(left, _)| left == name);
-        regions.others.retain(|name, _| is_left(name));
+        regions
+            .others
+            .retain(|name, _| names.iter().any(|(live, _)| live == name));
         for (name, is_reached) in names {
             // Replicas in a new region serve no reads until bootstrapped, so their missing data is
             // not lag.
@@ -129,9 +135,9 @@ impl NodeContext {
         up.count() > replicas.len() / 2
     }
 
-    /// Records which vnodes fall behind in other regions now: those for which this node reaches no
-    /// majority of the replicas there. Reads there may miss what is written from now on.
-    fn fall_behind(&mut self) {
+    /// Marks a vnode as behind in a remote region if this node cannot reach a majority of its
+    /// replicas there. Reads in that region may miss writes from now on.
+    fn mark_lagging_vnodes(&mut self) {
         let now = self.now;
         // Only an exchange ends this state, and without maintenance there are none.
         if !self.config.maintenance {
@@ -154,8 +160,8 @@ impl NodeContext {
         self.regions = regions;
     }
 
-    /// This node's replica of a vnode and the one on `node` have the same data.
-    pub(crate) fn compared_with(&mut self, vnode: VnodeId, node: NodeId) {
+    /// Records that the local replica of `vnode` and the one on `node` have the same data.
+    pub(crate) fn mark_region_synced(&mut self, vnode: VnodeId, node: NodeId) {
         let name = self.region_of(node).to_owned();
         if !self.reaches_majority(&self.replicas_in(&name, vnode)) {
             return;
@@ -165,15 +171,17 @@ impl NodeContext {
         }
     }
 
-    /// Whether the region of another node is known to have missed writes to a vnode, since this
-    /// node has last compared the vnode with that node.
+    /// Whether the region of `node` is known to have missed writes to `vnode` since this node last
+    /// compared the vnode with `node`.
     pub(crate) fn has_region_missed_writes(&self, vnode: VnodeId, node: NodeId) -> bool {
-        let compared_at = self.last_equal_at.get(&(vnode, node)).copied();
+        let compared_at = self.freshness.last_equal_at(vnode, node);
         let region = self.regions.others.get(self.region_of(node));
-        region.is_some_and(|of| of.behind.contains_key(&vnode) || of.dropped_at > compared_at)
+        region.is_some_and(|state| {
+            state.behind.contains_key(&vnode) || state.dropped_at > compared_at
+        })
     }
 
-    /// A node became unreachable.
+    /// Updates the state of a node's region after the node became unreachable.
     pub(crate) fn on_region_node_down(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(probe) = &mut self.regions.probe {
@@ -185,11 +193,11 @@ impl NodeContext {
             if !is_reached {
                 region.lost_at.get_or_insert(now);
             }
-            self.fall_behind();
+            self.mark_lagging_vnodes();
         }
     }
 
-    /// A node became reachable.
+    /// Updates the state of a node's region after the node became reachable.
     pub(crate) fn on_region_node_up(&mut self, node: NodeId) {
         let name = self.region_of(node).to_owned();
         let Some(region) = self.regions.others.get_mut(&name) else {
@@ -199,8 +207,8 @@ impl NodeContext {
         let Some(since) = region.away.remove(&node) else {
             return;
         };
-        // This node lacks the writes since then, even if other replicas in its region have already
-        // caught up.
+        // The returning node lacks the writes since then, even if other replicas in its region have
+        // already caught up.
         let mut shared = self.own_vnodes();
         shared.retain(|vnode| self.primaries(*vnode).contains(&node));
         if let Some(region) = self.regions.others.get_mut(&name) {
@@ -210,7 +218,7 @@ impl NodeContext {
         }
     }
 
-    /// The driver has measured the send queues.
+    /// Samples the send queue sizes from the driver's latest host statistics.
     pub(crate) fn sample_region_queues(&mut self) {
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
@@ -228,16 +236,19 @@ impl NodeContext {
 
     /// The links to the reachable nodes of a region.
     fn links_to(&self, name: &str) -> Vec<&PeerLink> {
-        let links = self.host_stats.links.iter();
-        let links = links.filter(|(n, _)| self.is_up(**n) && self.region_of(**n) == name);
+        let links = self
+            .host_stats
+            .links
+            .iter()
+            .filter(|(n, _)| self.is_up(**n) && self.region_of(**n) == name);
         links.map(|(_, link)| link).collect()
     }
 
     // ---- Lag probes ----
 
-    /// The write that is about to be sent becomes the probe, if none is under way and the key has
-    /// reachable replicas in other regions. Returns whether it did. All replicas must acknowledge a
-    /// probe, even those for which the client does not wait.
+    /// Makes the write that is about to be sent the lag probe, if no probe is in flight and the key
+    /// has reachable replicas in other regions. Returns whether it did. All replicas must
+    /// acknowledge a probe, even those that the client does not wait for.
     pub(crate) fn begin_lag_probe(&mut self, id: RequestId, vnode: VnodeId) -> bool {
         self.end_lag_probe();
         if self.regions.others.is_empty() || self.regions.probe.is_some() {
@@ -253,13 +264,13 @@ impl NodeContext {
         true
     }
 
-    /// A replica has replied. If it replied to the probe, records when.
+    /// Records a replica's reply, if it is a reply to the lag probe.
     pub(crate) fn on_lag_probe_reply(&mut self, from: NodeId, id: RequestId, reply: &ReplicaReply) {
         let probe = self.regions.probe.as_ref();
         if probe.is_none_or(|probe| !probe.awaits(id, from)) {
             return;
         }
-        // The replica had the write before its reply was on its way.
+        // The reply's return trip is not part of the replication lag.
         let return_trip = self.host_stats.links.get(&from).map(PeerLink::one_way);
         let region = self.region_of(from).to_owned();
         let Some(probe) = &mut self.regions.probe else {
@@ -269,7 +280,7 @@ impl NodeContext {
             ReplicaReply::Merged { .. } => {
                 probe.record_ack(self.now, region, return_trip.unwrap_or_default());
             }
-            // The replica is asked again.
+            // The write will be resent to this replica.
             ReplicaReply::Rejected(Rejection::LayoutMismatch { .. }) => return,
             _ => {}
         }
@@ -277,18 +288,21 @@ impl NodeContext {
         self.end_lag_probe();
     }
 
-    /// Records the result of the probe, if it is over.
+    /// Records the result of the lag probe, if it has finished.
     fn end_lag_probe(&mut self) {
         let now = self.now;
-        let is_over = |probe: &mut LagProbe| probe.is_finished(now, RECENT);
-        let Some(probe) = self.regions.probe.take_if(is_over) else {
+        let Some(probe) = self
+            .regions
+            .probe
+            .take_if(|probe| probe.is_finished(now, RECENT))
+        else {
             return;
         };
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
             match probe.lag_of(name) {
                 Some(lag) => region.add_lag(now, lag),
-                // No replica there has accepted the write.
+                // No replica in this region accepted the write.
                 None if self.config.maintenance
                     && !self.replicas_in(name, probe.vnode).is_empty() =>
                 {
@@ -303,10 +317,12 @@ impl NodeContext {
     /// The status of each remote region.
     pub(crate) fn region_links(&mut self) -> Vec<RegionLink> {
         self.end_lag_probe();
-        self.forget_gone_vnodes();
-        let regions = self.regions.others.iter();
-        let links = regions.map(|(name, region)| self.region_link(name, region));
-        links.collect()
+        self.forget_unshared_vnodes();
+        self.regions
+            .others
+            .iter()
+            .map(|(name, region)| self.region_link(name, region))
+            .collect()
     }
 
     fn region_link(&self, name: &str, region: &RegionState) -> RegionLink {
@@ -314,65 +330,83 @@ impl NodeContext {
         let links = self.links_to(name);
         let round_trips = links.iter().map(|link| link.round_trip);
         let round_trip = round_trips.filter(|time| !time.is_zero()).min();
-        let behind = region.behind.values().copied().chain(region.lost_at).min();
-        let behind = behind.map(|since| now.since(since));
+        let behind = region
+            .behind
+            .values()
+            .copied()
+            .chain(region.lost_at)
+            .min()
+            .map(|since| now.since(since));
         let one_way = round_trip.unwrap_or_default() / 2;
-        // If no replica there has acknowledged the probe yet, the lag is at least the time since it
-        // began. The acknowledgement may already be on its way, so the time for that is subtracted.
+        // If no replica in the region has acknowledged the probe yet, the lag is at least the
+        // probe's age, minus the return trip of an acknowledgement that may be in flight.
         let probe = self.regions.probe.as_ref().filter(|probe| {
             probe.lag_of(name).is_none() && !self.replicas_in(name, probe.vnode).is_empty()
         });
-        let waits = probe.map(|probe| now.since(probe.began).saturating_sub(one_way));
+        let probe_age = probe.map(|probe| now.since(probe.began).saturating_sub(one_way));
         // Without recent writes, the lag is the time that the next write would take: half a round
         // trip.
-        let writes = region.recent_lag(now).unwrap_or(one_way);
-        let lag = behind.max(waits).unwrap_or_default().max(writes);
+        let write_lag = region.recent_lag(now).unwrap_or(one_way);
+        let lag = behind.max(probe_age).unwrap_or_default().max(write_lag);
         let latest = region.lags.back().map(|(_, lag)| *lag);
-        let is_late = waits.max(latest) >= Some(BACKLOG_LAG_MIN);
+        let is_late = probe_age.max(latest) >= Some(BACKLOG_LAG_MIN);
         RegionLink {
             from: self.region_of(self.config.me).to_owned(),
             to: name.to_owned(),
             round_trip_us: round_trip.unwrap_or_default().as_micros() as u64,
             bytes_per_second: links.iter().map(|link| link.bytes_per_second).sum(),
-            lag_ms: whole_ms(lag).max(1),
+            lag_ms: millis_rounded_up(lag).max(1),
             unreachable_s: region.lost_at.map(|at| now.since(at).as_secs()),
-            backlog: region.queues.backlog().filter(|_| is_late),
+            backlog: if is_late {
+                region.queues.backlog()
+            } else {
+                None
+            },
         }
     }
 
-    /// Forgets the vnodes that this node no longer shares with a region, because no exchange
-    /// compares them any more.
-    pub(crate) fn forget_gone_vnodes(&mut self) {
-        if self.regions.others.values().all(|of| of.behind.is_empty()) {
+    /// Stops tracking the vnodes that this node no longer shares with a region, because they will
+    /// never be compared again.
+    pub(crate) fn forget_unshared_vnodes(&mut self) {
+        if self
+            .regions
+            .others
+            .values()
+            .all(|region| region.behind.is_empty())
+        {
             return;
         }
-        let (mut regions, in_use) = (std::mem::take(&mut self.regions), self.vnodes_in_use());
+        let mut regions = std::mem::take(&mut self.regions);
+        let in_use = self.vnodes_in_use();
         for (name, region) in &mut regions.others {
             region
                 .behind
-                .retain(|vnode, _| self.shares_with(name, *vnode, &in_use));
+                .retain(|vnode, _| self.is_shared_with_region(name, *vnode, &in_use));
         }
         self.regions = regions;
     }
 
-    /// The number of this node's vnodes that are behind in other regions, counted once for each
-    /// region. For the simulator's checks.
-    pub(crate) fn behind_elsewhere(&self) -> usize {
-        let (regions, in_use) = (self.regions.others.iter(), self.vnodes_in_use());
-        let behind = regions.flat_map(|(name, of)| of.behind.keys().map(move |v| (*v, name)));
-        behind
-            .filter(|(vnode, name)| self.shares_with(name, *vnode, &in_use))
+    /// Counts the local vnodes that are behind in remote regions, once per region. Used by the
+    /// simulator's checks.
+    pub(crate) fn count_lagging_remote_vnodes(&self) -> usize {
+        let in_use = self.vnodes_in_use();
+        self.regions
+            .others
+            .iter()
+            .flat_map(|(name, region)| region.behind.keys().map(move |vnode| (*vnode, name)))
+            .filter(|(vnode, name)| self.is_shared_with_region(name, *vnode, &in_use))
             .count()
     }
 
-    /// Whether this node and a node of another region both store a vnode. `in_use` is the result of
-    /// [`NodeContext::vnodes_in_use`], because no exchange ends the lag of a dropped keyspace.
-    fn shares_with(&self, region: &str, vnode: VnodeId, in_use: &[VnodeId]) -> bool {
+    /// Whether both this node and a node in `region` store `vnode`. Only the vnodes in `in_use`
+    /// ([`NodeContext::vnodes_in_use`]) count, because no exchange would ever reset the lag of a
+    /// dropped keyspace.
+    fn is_shared_with_region(&self, region: &str, vnode: VnodeId, in_use: &[VnodeId]) -> bool {
         in_use.binary_search(&vnode).is_ok() && !self.replicas_in(region, vnode).is_empty()
     }
 }
 
-/// Milliseconds, rounded up.
-fn whole_ms(time: Duration) -> u64 {
+/// Converts a duration to milliseconds, rounding up.
+fn millis_rounded_up(time: Duration) -> u64 {
     time.as_micros().div_ceil(1_000) as u64
 }

@@ -6,11 +6,11 @@
 //!
 //! - All classes together get a *share* of the thread. It follows the queueing delay, with additive
 //!   increase and multiplicative decrease (AIMD).
-//! - Each class also has a guaranteed *floor*, which rises with the age of its backlog. So no class
-//!   starves.
+//! - Each class also has a guaranteed *floor*, which rises with the age of its backlog, so that no
+//!   class starves.
 //!
-//! An overloaded node *defers* the classes for which neither clients nor redundancy wait. They then
-//! share one percent of the thread, until they are overdue.
+//! An overloaded node *defers* the classes that neither serve clients nor restore redundancy. These
+//! then share one percent of the thread until they are overdue.
 
 use std::time::Duration;
 
@@ -18,59 +18,62 @@ use crate::api::WorkClass;
 use crate::context::NodeContext;
 use crate::time::Time;
 
-/// The share is halved if more than one sample in [`LATE_RATIO`] exceeds this queueing delay. One
-/// step alone stays below it.
+/// The share is halved if more than one sample in [`LATE_RATIO`] exceeds this queueing delay. A
+/// single step is shorter than this.
 const DELAY_TARGET: Duration = Duration::from_millis(2);
 const LATE_RATIO: u32 = 50;
-/// The time between two changes of the share.
+/// The interval at which the share is adjusted.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The upper limit of the share. With less, a node with a terabyte could not be replaced within
 /// eight hours.
 const SHARE_PERCENT_MAX: u32 = 50;
-/// An unused share returns to this, as TCP's congestion window does (RFC 2861). Otherwise new work
-/// would begin with the highest share.
+/// An unused share is reset to this value, like TCP's congestion window (RFC 2861). Otherwise new
+/// work would start at the maximum share.
 const SHARE_PERCENT_INITIAL: u32 = 10;
-/// A floor reaches its maximum when the scheduler has held back its class for this long.
+/// A floor reaches its maximum once the scheduler has throttled its class for this long.
 const FLOOR_RAMP: Duration = Duration::from_secs(30);
-/// A node is idle this long after its last request. Requests arrive in bursts, so one step without
-/// a request is not enough.
+/// A node is considered idle this long after its last request. Requests arrive in bursts, so a
+/// single step without a request is not enough.
 const IDLE_AFTER: Duration = Duration::from_millis(20);
-/// The share may catch up on this much time, because timers are late.
+/// How much unused time the share may carry over, to compensate for late timers.
 const SHARE_CREDIT: Duration = Duration::from_millis(2);
-/// The same for a floor. It covers the longest iteration of an overloaded event loop.
+/// Like [`SHARE_CREDIT`], for a floor. It covers the longest iteration of an overloaded event loop.
 const FLOOR_CREDIT: Duration = Duration::from_millis(30);
-/// The longest pause after a step. A step that seems to need more was probably suspended with its
-/// process.
+/// The longest pause after a step. If a step seems to call for more, the process was probably
+/// suspended during it.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A node is also overloaded if its late samples cover half of an interval, for example by the
-/// requests of other nodes. A sample counts for at most this, because one stall is no overload.
+/// The maximum that one late sample contributes, so that a single stall does not count as overload.
+/// A node is overloaded if its late samples add up to half an interval, for example because of
+/// requests from other nodes.
 const LATE_SAMPLE_MAX: Duration = Duration::from_millis(10);
 /// The share of all deferred classes together.
 const DEFERRED_PERCENT: u32 = 1;
-/// A node is overloaded this long after the last sign of it. Some signs arrive only once a second.
+/// How long a node is considered overloaded after the last overload signal. Some signals arrive
+/// only once a second.
 const OVERLOAD_HOLD: Duration = Duration::from_secs(2);
-/// Overdue work is deferred again when one part in this many of its deferral is made up for.
+/// Overdue work is deferred again once its deferral age has fallen by 1/`OVERDUE_HYSTERESIS` of the
+/// maximum.
 const OVERDUE_HYSTERESIS: u32 = 12;
-/// The cost of a step, unless the driver measures it.
+/// The assumed cost of a step, unless the driver measures it.
 const STEP_TIME: Duration = Duration::from_micros(500);
 
 /// A component that does background work in steps, like Garage's trait of the same name.
 pub(crate) trait Worker {
-    /// When the next step is due. `None` if the worker has no work, or waits for a reply or for the
-    /// disk. The driver asks after every input, so this must be cheap.
+    /// When the next step is due. `None` if the worker has no work, or is waiting for a reply or
+    /// for the disk. The driver calls this after every input, so it must be cheap.
     fn due_at(&self, cx: &NodeContext) -> Option<Time>;
 
     /// Does a bounded amount of work.
     fn step(&mut self, cx: &mut NodeContext);
 }
 
-/// The lowest and the highest floor of a class, in percent of the thread.
-fn floors(class: WorkClass) -> (u32, u32) {
+/// Returns the minimum and maximum floor of a class, in percent of the thread's time.
+fn floor_percent_range(class: WorkClass) -> (u32, u32) {
     match class {
         WorkClass::Listing => (100, 100),
         WorkClass::Repair => (5, 25),
         WorkClass::TombstoneGc => (3, 15),
-        // A page must be read within the timeout of its client.
+        // A page must be read within the client's timeout.
         WorkClass::BulkScan => (8, 25),
         WorkClass::Handoff | WorkClass::AntiEntropy | WorkClass::Expiry | WorkClass::Deletion => {
             (2, 10)
@@ -79,7 +82,7 @@ fn floors(class: WorkClass) -> (u32, u32) {
     }
 }
 
-/// A token bucket for the time of the thread. It is empty until `ready_at`.
+/// A token bucket for thread time. It is empty until `ready_at`.
 #[derive(Clone, Copy, Debug, Default)]
 struct TimeBudget {
     /// The time from which the latest step is charged.
@@ -88,7 +91,8 @@ struct TimeBudget {
 }
 
 impl TimeBudget {
-    /// Begins a step. If this budget is empty, another one allows the step, so no debt is kept.
+    /// Starts a step. If this budget is empty, another budget has allowed the step, so no debt is
+    /// carried over.
     fn begin(&mut self, now: Time, credit: Duration) {
         self.from = self.ready_at.clamp(now.before(credit), now);
     }
@@ -106,12 +110,12 @@ struct ClassState {
     /// Grows while the class uses its whole floor, and shrinks otherwise.
     backlog: Duration,
     last_step_at: Time,
-    /// The number of its latest step, among those of all classes.
+    /// The sequence number of the class's latest step, counted across all classes.
     last_step: u64,
     paused_until: Time,
-    /// When its bytes so far are within `background_bytes_per_second`.
+    /// When the class's disk traffic is back within `background_bytes_per_second`.
     rate_limited_until: Time,
-    /// The measured time of all its steps.
+    /// The total measured time of the class's steps.
     spent: Duration,
 }
 
@@ -157,9 +161,10 @@ pub(crate) struct Scheduler {
     share_percent: u32,
     idle_at: Time,
     steps: u64,
-    /// The class that has run in the latest wake.
+    /// The class that ran in the latest wake-up.
     running: Option<WorkClass>,
-    /// The samples of the queueing delay in the current interval, and how many were late.
+    /// The number of queueing delay samples in the current interval, and how many of them were
+    /// late.
     samples: (u32, u32),
     /// The sum of the late samples.
     late_time: Duration,
@@ -187,32 +192,32 @@ impl Scheduler {
         }
     }
 
-    /// Notes a request, of a client or of its coordinator.
+    /// Records the arrival of a client request, directly or through its coordinator.
     pub(crate) fn note_request(&mut self, now: Time) {
         self.idle_at = now.after(IDLE_AFTER);
     }
 
-    /// Whether requests arrive.
+    /// Whether a request has arrived recently.
     pub(crate) fn is_busy(&self, now: Time) -> bool {
         now < self.idle_at
     }
 
-    /// Records that requests wait in a queue, or are shed.
+    /// Records that requests are being queued or shed.
     pub(crate) fn note_overload(&mut self, now: Time) {
         self.deferral.overloaded_until = now.after(OVERLOAD_HOLD);
     }
 
-    /// A disk that is short of room needs the deferrable work, which frees space.
-    pub(crate) fn set_low_on_space(&mut self, is_short: bool) {
-        self.deferral.is_low_on_space = is_short;
+    /// Suspends deferral while disk space is low, because the deferrable work frees space.
+    pub(crate) fn set_low_on_space(&mut self, is_low: bool) {
+        self.deferral.is_low_on_space = is_low;
     }
 
-    /// Whether the deferrable classes are deferred.
-    pub(crate) fn defers(&self, now: Time) -> bool {
+    /// Whether deferrable work is currently being deferred.
+    pub(crate) fn is_deferring(&self, now: Time) -> bool {
         now < self.deferral.overloaded_until && !self.deferral.is_suspended()
     }
 
-    /// Whether a backlog of deferrable work runs although the node is overloaded.
+    /// Whether a backlog of deferrable work is running although the node is overloaded.
     pub(crate) fn runs_deferred_work(&self, now: Time) -> bool {
         self.deferral.is_suspended() && self.deferral.has_backlog(now)
     }
@@ -231,9 +236,9 @@ impl Scheduler {
                 self.note_overload(now);
             }
             self.deferral.advance(now, elapsed);
-            let (all, late) = std::mem::take(&mut self.samples);
+            let (total, late) = std::mem::take(&mut self.samples);
             let is_unused = now.since(self.shared.ready_at) > INTERVAL;
-            self.share_percent = if late * LATE_RATIO > all {
+            self.share_percent = if late * LATE_RATIO > total {
                 self.share_percent.div_ceil(2)
             } else if is_unused {
                 (self.share_percent + 1).min(SHARE_PERCENT_INITIAL)
@@ -245,25 +250,27 @@ impl Scheduler {
 
     /// When a class may take its next step.
     pub(crate) fn ready_at(&self, class: WorkClass) -> Time {
-        let (state, deferral) = (&self.classes[class as usize], &self.deferral);
-        let mut at = state.floor.ready_at.min(self.shared.ready_at);
-        at = at.min(self.idle_at).max(state.paused_until);
+        let state = &self.classes[class as usize];
+        let deferral = &self.deferral;
+        let mut ready_at = state.floor.ready_at.min(self.shared.ready_at);
+        ready_at = ready_at.min(self.idle_at).max(state.paused_until);
         if class.is_deferrable() && !deferral.is_suspended() {
-            at = at.max(deferral.budget.ready_at.min(deferral.overloaded_until));
+            ready_at = ready_at.max(deferral.budget.ready_at.min(deferral.overloaded_until));
         }
-        at
+        ready_at
     }
 
-    /// Begins a step of the `due` class that has waited longest. That class then pauses for at
-    /// least `pause`.
+    /// Selects the `due` class that has waited longest, and starts a step for it. That class then
+    /// pauses for at least `pause`.
     pub(crate) fn begin_step(
         &mut self,
         now: Time,
         due: Vec<WorkClass>,
         pause: Duration,
     ) -> Option<WorkClass> {
-        let last_step = |class: &WorkClass| self.classes[*class as usize].last_step;
-        self.running = due.into_iter().min_by_key(last_step);
+        self.running = due
+            .into_iter()
+            .min_by_key(|class| self.classes[*class as usize].last_step);
         let class = self.running?;
         self.steps += 1;
         let state = &mut self.classes[class as usize];
@@ -273,10 +280,11 @@ impl Scheduler {
         } else {
             state.backlog.saturating_sub(elapsed)
         };
-        let (lowest, highest) = floors(class);
+        let (lowest, highest) = floor_percent_range(class);
         let rise = (state.backlog * (highest - lowest)).as_secs() / FLOOR_RAMP.as_secs();
         state.floor_percent = lowest + rise as u32;
-        (state.last_step, state.paused_until) = (self.steps, now.after(pause));
+        state.last_step = self.steps;
+        state.paused_until = now.after(pause);
         state.floor.begin(now, FLOOR_CREDIT);
         self.shared.begin(now, SHARE_CREDIT);
         if class.is_deferrable() {
@@ -310,7 +318,8 @@ impl Scheduler {
         }
     }
 
-    /// Until when a class must not begin more reads. See [`NodeContext::charge_bytes`].
+    /// Returns the time before which a class must not start more reads. See
+    /// [`NodeContext::charge_bytes`].
     pub(crate) fn rate_limited_until(&self, class: WorkClass) -> Time {
         self.classes[class as usize].rate_limited_until
     }
@@ -319,7 +328,7 @@ impl Scheduler {
         self.share_percent
     }
 
-    pub(crate) fn spent(&self, class: WorkClass) -> Duration {
+    pub(crate) fn time_spent(&self, class: WorkClass) -> Duration {
         self.classes[class as usize].spent
     }
 }
@@ -342,13 +351,13 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3_600);
     const LOW: Option<Duration> = Some(Duration::ZERO);
-    /// One sample in twenty has this delay.
+    /// The queueing delay of one sample in twenty.
     const HIGH: Option<Duration> = Some(Duration::from_millis(3));
-    /// The same, and so the late samples take most of the time.
+    /// Like `HIGH`, but long enough that the late samples take most of the time.
     const OVERLOAD: Option<Duration> = Some(Duration::from_millis(10));
 
-    /// Runs two classes with endless work. Requests arrive if they have a `delay`. Returns the
-    /// percent of the thread that each class gets in the last second.
+    /// Runs two classes that always have work, with requests arriving if `delay` is set. Returns
+    /// each class's percentage of the thread's time in the last second.
     fn run(
         scheduler: &mut Scheduler,
         seconds: std::ops::Range<u64>,
@@ -373,8 +382,9 @@ mod tests {
     }
 
     #[test]
-    fn a_floor_holds_if_wakes_are_rare() {
-        let (mut scheduler, mut spent) = (Scheduler::new(HOUR), Duration::ZERO);
+    fn floor_is_met_despite_infrequent_wakeups() {
+        let mut scheduler = Scheduler::new(HOUR);
+        let mut spent = Duration::ZERO;
         for now in (0..3_000).map(|tick| Time(tick * 20_000)) {
             scheduler.note_request(now);
             scheduler.note_delay(now, Duration::from_millis(20));
@@ -398,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn overload_defers_only_the_work_that_can_wait_until_it_is_overdue() {
+    fn overload_postpones_only_deferrable_work_until_it_is_overdue() {
         let scheduler = &mut Scheduler::new(Duration::from_secs(60));
         assert_eq!(run(scheduler, 1..50, OVERLOAD), [25, 1]);
         assert!(!scheduler.runs_deferred_work(Time(50_000_000)));
@@ -409,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_short_of_room_defers_nothing() {
+    fn low_disk_space_disables_deferral() {
         let scheduler = &mut Scheduler::new(HOUR);
         scheduler.set_low_on_space(true);
         assert_eq!(run(scheduler, 1..40, OVERLOAD), [25, 15]);

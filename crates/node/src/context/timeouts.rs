@@ -1,12 +1,12 @@
 //! Adaptive timeouts for background requests, based on each node's response times.
 //!
-//! One response can hold a megabyte of records, or a single value of several megabytes. A slow link
-//! needs many seconds for it. With a fixed timeout, the node would give up, request the same data
-//! again, and never receive it in time.
+//! A single response can hold a megabyte of records, or one value of several megabytes, which takes
+//! many seconds over a slow link. With a fixed timeout, the node would give up, request the same
+//! data again, and never receive it in time.
 //!
-//! A response that arrives after its timeout is dropped, but it shows how long the other node
-//! needs. The next requests to that node wait long enough, until its connection ends. Before such a
-//! response arrives, an exchange backs off, so that it does not queue copies of a large record.
+//! A response that arrives after its timeout is dropped, but it shows how long the peer needs, and
+//! later requests to that peer wait long enough until the connection closes. Before such a response
+//! arrives, an exchange backs off, so that it does not queue duplicates of a large record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use quorate_ring::NodeId;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The longest timeout. The node also forgets unanswered requests, and the slowest response of
-/// another node, after this time.
+/// The maximum timeout. Unanswered requests and a peer's slowest response are also forgotten after
+/// this time.
 const LONGEST: Duration = Duration::from_secs(300);
 
 /// The timeout of an exchange grows by this factor each time it expires, up to the maximum.
@@ -27,7 +27,7 @@ const BACKOFF_MAX: u32 = 9;
 
 #[derive(Debug, Default)]
 pub(crate) struct AdaptiveTimeouts {
-    /// The requests without a response: the node that was asked, and when.
+    /// The recipient and send time of each unanswered request.
     sent: BTreeMap<RequestId, (NodeId, Time)>,
     slowest: SmallMap<NodeId, PeakLatency>,
     /// The timeout factor of each exchange that has timed out since its last success.
@@ -42,9 +42,9 @@ struct PeakLatency {
 }
 
 impl AdaptiveTimeouts {
-    /// A request is sent to a node. Returns when its response counts as lost: after `shortest`, or
-    /// after twice the time that the slowest response took, whichever is later.
-    pub(crate) fn begin(
+    /// Records a sent request and returns its deadline. The timeout is `shortest` or twice the
+    /// peer's slowest response time, whichever is longer.
+    pub(crate) fn start_request(
         &mut self,
         now: Time,
         id: RequestId,
@@ -62,14 +62,15 @@ impl AdaptiveTimeouts {
         now.after(needed.min(LONGEST).max(shortest))
     }
 
-    /// The connection to a node has ended. A new one may be faster, and no more responses arrive.
+    /// Resets a peer's state after its connection has closed. No more responses will arrive, and a
+    /// new connection may be faster.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.slowest.remove(&node);
         self.sent.retain(|_, (to, _)| *to != node);
         self.backoffs.retain(|(peer, _), _| *peer != node);
     }
 
-    /// The factor for the minimum timeout of an exchange.
+    /// Returns the factor by which an exchange's minimum timeout is currently multiplied.
     pub(crate) fn backoff(&self, peer: NodeId, vnode: VnodeId) -> u32 {
         self.backoffs.get(&(peer, vnode)).copied().unwrap_or(1)
     }
@@ -83,8 +84,8 @@ impl AdaptiveTimeouts {
         self.backoffs.remove(&(peer, vnode));
     }
 
-    /// A node has responded to a request, in time or not.
-    pub(crate) fn responded(&mut self, now: Time, id: RequestId, from: NodeId) {
+    /// Records a response, whether it arrived in time or not.
+    pub(crate) fn record_response(&mut self, now: Time, id: RequestId, from: NodeId) {
         let Some((_, sent_at)) = self.sent.remove(&id).filter(|(to, _)| *to == from) else {
             return;
         };
@@ -104,32 +105,33 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const NODE: NodeId = NodeId(1);
 
-    /// Sends a request whose response takes so long. Returns the timeout that it had.
+    /// Sends a request that is answered after `takes`. Returns the timeout that it was given.
     fn send_request(
         timeouts: &mut AdaptiveTimeouts,
         now: &mut Time,
         id: u64,
         takes: Duration,
     ) -> Duration {
-        let until = timeouts.begin(*now, RequestId(id), NODE, SECOND);
+        let until = timeouts.start_request(*now, RequestId(id), NODE, SECOND);
         let timeout = until.since(*now);
         *now = now.after(takes);
-        timeouts.responded(*now, RequestId(id), NODE);
+        timeouts.record_response(*now, RequestId(id), NODE);
         timeout
     }
 
     #[test]
     fn a_late_response_makes_the_next_timeout_longer() {
-        let (mut timeouts, mut now) = (AdaptiveTimeouts::default(), Time(0));
+        let mut timeouts = AdaptiveTimeouts::default();
+        let mut now = Time(0);
         assert_eq!(send_request(&mut timeouts, &mut now, 1, SECOND / 4), SECOND);
         assert_eq!(send_request(&mut timeouts, &mut now, 2, 7 * SECOND), SECOND);
         assert_eq!(
             send_request(&mut timeouts, &mut now, 3, SECOND / 4),
             14 * SECOND
         );
-        let other = timeouts.begin(now, RequestId(4), NodeId(2), SECOND);
+        let other = timeouts.start_request(now, RequestId(4), NodeId(2), SECOND);
         assert_eq!(other.since(now), SECOND, "another node");
-        // Nothing was that slow for a while.
+        // The slowest response expires.
         now = now.after(LONGEST);
         assert_eq!(
             send_request(&mut timeouts, &mut now, 5, SECOND / 4),
@@ -140,15 +142,16 @@ mod tests {
 
     #[test]
     fn lost_responses_do_not_change_the_timeout() {
-        let (mut timeouts, mut now) = (AdaptiveTimeouts::default(), Time(0));
+        let mut timeouts = AdaptiveTimeouts::default();
+        let mut now = Time(0);
         for id in 0..10 {
-            let until = timeouts.begin(now, RequestId(id), NODE, SECOND);
+            let until = timeouts.start_request(now, RequestId(id), NODE, SECOND);
             assert_eq!(until.since(now), SECOND);
             now = now.after(LONGEST);
         }
         assert_eq!(timeouts.sent.len(), 2);
         // A response from another node does not count, even if it has the same id.
-        timeouts.responded(now, RequestId(9), NodeId(2));
+        timeouts.record_response(now, RequestId(9), NodeId(2));
         assert!(timeouts.slowest.is_empty());
     }
 }

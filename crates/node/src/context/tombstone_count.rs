@@ -9,7 +9,7 @@ use crate::replica::rows::tombstone_index;
 /// A count of the keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`].
 #[derive(Debug)]
 pub(crate) struct TombstoneCount {
-    /// The vnodes that are left, the next one last.
+    /// The remaining vnodes, processed from the end.
     rest: Vec<VnodeId>,
     pub(super) keys: u64,
 }
@@ -17,16 +17,25 @@ pub(crate) struct TombstoneCount {
 impl TombstoneCount {
     pub(super) fn new(cx: &NodeContext) -> Self {
         TombstoneCount {
-            // The index of other vnodes is empty, but a scan would have to pass its delete markers.
-            rest: Vec::from_iter(cx.replica.vnodes_with_tombstones().iter().copied()),
+            // The other vnodes' indexes are empty, but scanning them would still have to skip
+            // delete markers.
+            rest: cx
+                .replica
+                .vnodes_with_tombstones()
+                .iter()
+                .copied()
+                .collect::<Vec<_>>(),
             keys: 0,
         }
     }
 
-    /// The next vnode, and how many of its rows to count. `None` at the end.
+    /// Returns the next vnode and the maximum number of its rows to count, or `None` when done.
     fn next_vnode(&self) -> Option<(VnodeId, usize)> {
-        let left = (KEYS_WITH_TOMBSTONES_MAX - self.keys) as usize;
-        Some((*self.rest.last().filter(|_| left > 0)?, left))
+        let remaining = (KEYS_WITH_TOMBSTONES_MAX - self.keys) as usize;
+        if remaining == 0 {
+            return None;
+        }
+        Some((*self.rest.last()?, remaining))
     }
 
     /// The rows that the next [`TombstoneCount::count_next`] reads.
@@ -35,7 +44,7 @@ impl TombstoneCount {
         Some(tombstone_index::prefetch_targets(vnode, count))
     }
 
-    /// Counts the keys of the next vnode. Returns the result at the end.
+    /// Counts the keys of the next vnode. Returns the total once the count is finished.
     pub(crate) fn count_next(&mut self, cx: &NodeContext) -> Option<u64> {
         let Some((vnode, count)) = self.next_vnode() else {
             return Some(self.keys);

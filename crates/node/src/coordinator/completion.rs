@@ -20,10 +20,10 @@ impl Coordinator {
         if let Some(state) = self.remove_request(cx, id) {
             self.add_unresponsive_regions(cx, &state.kind, &mut response);
             if let RequestKind::Read(read) = &state.kind
-                && let Some(of) = read.purpose.parent_write()
+                && let Some(parent) = read.purpose.parent_write()
             {
                 let read = KeyRead {
-                    of,
+                    parent,
                     read: id,
                     found: Err(response),
                     log: state.request_cx.explain_log,
@@ -71,33 +71,28 @@ impl Coordinator {
 
     /// Cancels the reads and writes of disconnected clients, including on the nodes to which they
     /// were forwarded. Sends no response. Bucket and cluster changes continue.
-    pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
-        let may_end = |state: &RequestState| match &state.kind {
-            RequestKind::Write(_)
-            | RequestKind::Forward(_)
-            | RequestKind::PreRead(_)
-            | RequestKind::Consensus(_)
-            | RequestKind::Waiting(_) => true,
-            // Pre-reads are cancelled with their write.
-            RequestKind::Read(read) => read.purpose.parent_write().is_none(),
-            RequestKind::List(list) => list.change.is_none(),
-            RequestKind::Change(_)
-            | RequestKind::Status(_)
-            | RequestKind::Repair(_)
-            | RequestKind::Apply => false,
-        };
-        let requests = self.requests.iter();
-        let abandoned =
-            requests.filter(|(_, state)| is_gone(state.request_cx.reply_to) && may_end(state));
-        let abandoned: Vec<RequestId> = abandoned.map(|(id, _)| *id).collect();
+    pub(crate) fn abandon(
+        &mut self,
+        cx: &mut NodeContext,
+        is_disconnected: impl Fn(ReplyTo) -> bool,
+    ) {
+        let abandoned: Vec<RequestId> = self
+            .requests
+            .iter()
+            .filter(|(_, state)| {
+                is_disconnected(state.request_cx.reply_to) && is_cancellable(&state.kind)
+            })
+            .map(|(id, _)| *id)
+            .collect();
         let mut forwarded: BTreeMap<NodeId, Vec<RequestId>> = BTreeMap::new();
         for id in abandoned {
             if let Some(forward) = self.forward_state(id) {
                 for node in forward.coordinators() {
                     forwarded.entry(node).or_default().push(id);
                     if let Some(peer) = cx.peers.get_mut(&node) {
-                        let (kind, limits) = (forward.rpc_kind(), &cx.config.limits);
-                        peer.stats.abandoned(cx.now, id, kind, limits);
+                        let kind = forward.rpc_kind();
+                        let limits = &cx.config.limits;
+                        peer.stats.on_abandoned(cx.now, id, kind, limits);
                     }
                 }
             }
@@ -116,7 +111,7 @@ impl Coordinator {
     ) -> Option<RequestState> {
         let mut state = self.requests.remove(&id)?;
         if !self.follow_ups.is_empty() {
-            self.follow_ups.retain(|_, (of, _)| *of != id);
+            self.follow_ups.retain(|_, (request, _)| *request != id);
         }
         self.bytes_in_flight -= state.kind.bytes();
         self.ownerships
@@ -127,7 +122,7 @@ impl Coordinator {
         self.cancel_timers(cx, id, &state);
         let reads: Vec<RequestId> = match &mut state.kind {
             RequestKind::List(list) => {
-                self.forget_scans(cx, list.take_scans());
+                self.cancel_scans(cx, list.take_scans());
                 Vec::new()
             }
             RequestKind::PreRead(state) => state.reads().collect(),
@@ -158,20 +153,41 @@ impl Coordinator {
         let Some(shortfall) = shortfall else {
             return;
         };
-        timeout.regions = cx.by_region(&shortfall.members);
+        timeout.regions = cx.responses_by_region(&shortfall.members);
         if let RequestKind::Write(write) = request
             && !timeout.timed_out
         {
             // Omit regions without a failed replica, because their replies may be in flight.
-            let members = shortfall.members.keys();
-            let failed = members.filter(|node| write.has_failed(**node));
-            let regions = Vec::from_iter(failed.map(|node| cx.region_of(*node)));
+            let failed = shortfall
+                .members
+                .keys()
+                .filter(|node| write.has_failed(**node));
+            let regions: Vec<_> = failed.map(|node| cx.region_of(*node)).collect();
             timeout
                 .regions
-                .retain(|one| regions.contains(&one.region.as_str()));
+                .retain(|entry| regions.contains(&entry.region.as_str()));
         }
         if !timeout.regions.is_empty() {
-            (timeout.needed, timeout.responded) = (shortfall.needed, shortfall.responded);
+            timeout.needed = shortfall.needed;
+            timeout.responded = shortfall.responded;
         }
+    }
+}
+
+/// Whether a request is cancelled when its client disconnects.
+fn is_cancellable(kind: &RequestKind) -> bool {
+    match kind {
+        RequestKind::Write(_)
+        | RequestKind::Forward(_)
+        | RequestKind::PreRead(_)
+        | RequestKind::Consensus(_)
+        | RequestKind::Waiting(_) => true,
+        // Pre-reads are cancelled with their write.
+        RequestKind::Read(read) => read.purpose.parent_write().is_none(),
+        RequestKind::List(list) => list.change.is_none(),
+        RequestKind::Change(_)
+        | RequestKind::Status(_)
+        | RequestKind::Repair(_)
+        | RequestKind::Apply => false,
     }
 }

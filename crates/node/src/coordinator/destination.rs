@@ -25,7 +25,8 @@ pub(crate) enum Destination {
 pub(crate) struct RoutingConstraints {
     /// If true, the request is not hedged, and does not fail over from an overloaded node.
     pub(crate) needs_owner: bool,
-    /// If true, nodes that step aside are asked again once all others have rejected.
+    /// If true, nodes that declined to propose are retried once all others have rejected the
+    /// request.
     pub(crate) needs_proposer: bool,
     pub(crate) locality: Locality,
 }
@@ -67,16 +68,17 @@ pub(crate) fn destination(
     candidates: impl FnOnce() -> Vec<NodeId>,
 ) -> Result<Destination, Rejection> {
     let me = cx.config.me;
-    let local = || {
+    let coordinate_locally = || {
         cx.check(permission_to_coordinate(req.target.id))?;
         Ok(Destination::Local)
     };
     if req.header.forwarded {
         // The sender chose this node. Forwarding again could cause a routing loop.
         if locality.nodes(cx, &req.target).any(|node| node == me) {
-            return local();
+            return coordinate_locally();
         }
-        // The sender must choose again. For its own clients, this node is the sender.
+        // Make the sender choose again. For a local client this node is the sender, and does so
+        // below.
         if req.forwarded_by().is_some() {
             let version = cx.layouts.version();
             return Err(Rejection::LayoutMismatch { version });
@@ -84,7 +86,7 @@ pub(crate) fn destination(
     }
     let nodes = candidates();
     match nodes.first() {
-        Some(first) if *first == me => local(),
+        Some(first) if *first == me => coordinate_locally(),
         Some(_) => Ok(Destination::Forward(nodes)),
         None => Ok(Destination::NoReplica),
     }

@@ -27,12 +27,12 @@ impl Coordinator {
         if let ReplicaReply::Rejected(Rejection::BucketChanged(entry)) = &reply {
             self.on_bucket_changed(cx, id, entry);
         }
-        if self.repairs.responded(id, from) {
+        if self.repairs.on_reply(id, from) {
             return;
         }
         cx.on_lag_probe_reply(from, message_id, &reply);
         if let Some(peer) = cx.peers.get_mut(&from) {
-            peer.stats.replied(now, message_id, &reply);
+            peer.stats.on_replica_reply(now, message_id, &reply);
         }
         self.log_reply(cx, id, from, reply_label(&reply));
         if let ReplicaReply::MissingDependencies(reply) = &reply {
@@ -42,7 +42,7 @@ impl Coordinator {
             return; // The request has ended, or this is the reply to a probe.
         };
         if let Some(log) = &mut state.request_cx.explain_log {
-            log.replied(now, from, &reply);
+            log.record_reply(now, from, &reply);
         }
         match &mut state.kind {
             RequestKind::Write(_) => self.on_write_reply(cx, id, from, reply),
@@ -57,7 +57,7 @@ impl Coordinator {
             RequestKind::Status(status) => {
                 match reply {
                     ReplicaReply::Status(reported) => status.on_status(from, *reported),
-                    _ => status.lost(from),
+                    _ => status.mark_failed(from),
                 }
                 self.advance_status(cx, id);
             }
@@ -81,7 +81,7 @@ impl Coordinator {
                 continue;
             };
             if let Some(log) = &mut state.request_cx.explain_log {
-                log.lost(now, node);
+                log.record_disconnect(now, node);
             }
             match &mut state.kind {
                 RequestKind::Write(_) => self.on_write_replica_lost(cx, id, node),
@@ -92,7 +92,7 @@ impl Coordinator {
                     }
                 }
                 RequestKind::Change(change) => {
-                    change.lost(node);
+                    change.mark_failed(node);
                     self.advance_change(cx, id);
                 }
                 RequestKind::List(list) => {
@@ -100,10 +100,10 @@ impl Coordinator {
                         self.on_scanned(cx, id, scan, None);
                     }
                 }
-                // The maintenance requests of a repair report this themselves.
+                // A repair learns of the loss through its maintenance requests.
                 RequestKind::Repair(_) => {}
                 RequestKind::Status(status) => {
-                    status.lost(node);
+                    status.mark_failed(node);
                     self.advance_status(cx, id);
                 }
                 // Pre-reads detect the loss themselves.

@@ -17,7 +17,7 @@ pub(crate) struct KeyRequest {
     pub(crate) request_cx: RequestContext,
     pub(crate) header: Header,
     pub(crate) request: Request,
-    /// The first key. All keys of a write have the same replicas.
+    /// The target of the first key. All keys of a write have the same replicas.
     pub(crate) target: KeyTarget,
     pub(crate) operations: DecodedOperations,
     pub(crate) session: Option<Arc<Session>>,

@@ -18,17 +18,17 @@ use crate::coordinator::{
 };
 
 impl Coordinator {
-    /// Adapts in-flight requests to the live layouts. `reads_switch` is true if reads have switched
-    /// to another layout.
-    pub(crate) fn retarget_requests(&mut self, cx: &mut NodeContext, reads_switch: bool) {
+    /// Adapts in-flight requests to the live layouts. `reads_switched` is true if reads have
+    /// switched to another layout.
+    pub(crate) fn retarget_requests(&mut self, cx: &mut NodeContext, reads_switched: bool) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
-            match self.requests.get(&id).map(|c| &c.kind) {
+            match self.requests.get(&id).map(|state| &state.kind) {
                 Some(RequestKind::Write(_)) => self.retarget_write(cx, id),
-                Some(RequestKind::Read(_)) => self.retarget_read(cx, id, reads_switch),
+                Some(RequestKind::Read(_)) => self.retarget_read(cx, id, reads_switched),
                 Some(RequestKind::Forward(_)) => self.retarget_forward(cx, id),
                 Some(RequestKind::Change(_)) => self.retarget_change(cx, id),
-                Some(RequestKind::List(list)) if reads_switch => {
+                Some(RequestKind::List(list)) if reads_switched => {
                     self.retarget_list(cx, id);
                 }
                 _ => {}
@@ -55,19 +55,19 @@ impl Coordinator {
             &write.requirements.options,
             write.requirements.session.as_ref(),
         );
-        // With these layouts, the write can never meet its quorums. Its outcome is unknown, because
-        // it may have been sent.
+        // The write can never meet its quorums in these layouts. Its outcome is unknown, because it
+        // may already have been sent.
         let Ok(requirements) = requirements else {
             let response = write.quorum_failure(QuorumFailure::Unreachable);
             return self.finish(cx, id, response);
         };
-        let replicas = target.policy.placement.primaries(target.vnode.partition);
-        let replicas: Vec<NodeId> = replicas.iter().map(|replica| replica.node).collect();
+        let primaries = target.policy.placement.primaries(target.vnode.partition);
+        let replicas: Vec<NodeId> = primaries.iter().map(|replica| replica.node).collect();
         write.target = target;
         write.mark_dead_as_failed();
         write.requirements = requirements;
         if !write.is_written() {
-            return; // The write is not sent yet. It will be sent to all current replicas.
+            return; // The fan-out is still to come, and will use the current replicas.
         }
         let before = write.hints_outstanding();
         write.promote(&replicas);
@@ -82,17 +82,17 @@ impl Coordinator {
         self.advance_write(cx, id);
     }
 
-    /// Restarts a read on the current replicas if `reads_switch` is true, because its replies came
-    /// from the previous layout.
-    fn retarget_read(&mut self, cx: &mut NodeContext, id: RequestId, reads_switch: bool) {
+    /// Restarts a read on the current replicas if `reads_switched` is true, because its replies
+    /// came from the previous layout.
+    fn retarget_read(&mut self, cx: &mut NodeContext, id: RequestId, reads_switched: bool) {
         let Some(read) = self.read_state_mut(id) else {
             return;
         };
         let Some(target) = cx.updated_target(&read.target) else {
             return;
         };
-        if !reads_switch {
-            read.target = target; // The read goes on with the same replicas.
+        if !reads_switched {
+            read.target = target; // The read continues with the same replicas.
             return;
         }
         let requirements = read.requirements.clone();
@@ -102,7 +102,7 @@ impl Coordinator {
         let RequestKind::Read(read) = state.kind else {
             return;
         };
-        let of = read.purpose.parent_write();
+        let parent = read.purpose.parent_write();
         let requirements = QuorumRequirements::new(
             &target,
             &requirements.options,
@@ -112,7 +112,7 @@ impl Coordinator {
         let mut request_cx = state.request_cx;
         request_cx.began = cx.now;
         cx.emit(Event::ReadRerouted);
-        let begun = requirements.and_then(|requirements| {
+        let restarted = requirements.and_then(|requirements| {
             self.read(
                 cx,
                 request_cx.clone(),
@@ -121,22 +121,23 @@ impl Coordinator {
                 read.purpose,
             )
         });
-        match (begun, of) {
-            (Ok(read), Some(of)) => {
-                if let Some(state) = self.pre_read_state_mut(of) {
+        match (restarted, parent) {
+            (Ok(read), Some(parent)) => {
+                if let Some(state) = self.pre_read_state_mut(parent) {
                     state.replace_read(id, read);
-                } else if let Some(state) = self.consensus_state_mut(of) {
+                } else if let Some(state) = self.consensus_state_mut(parent) {
                     state.replace_read(id, read);
                 }
             }
             (Ok(_), None) => {}
-            (Err(rejection), Some(of)) => {
+            (Err(rejection), Some(parent)) => {
                 let rejected = quorate_protocol::Response::Rejected(rejection);
-                let (found, log) = (Err(rejected), request_cx.explain_log);
+                let found = Err(rejected);
+                let log = request_cx.explain_log;
                 self.end_subrequest(
                     cx,
                     Subrequest::KeyRead(KeyRead {
-                        of,
+                        parent,
                         read: id,
                         found,
                         log,
@@ -180,7 +181,7 @@ impl Coordinator {
     }
 
     /// Retries the requests that a node rejected for a layout mismatch.
-    pub(crate) fn retry_wrong_layout(&mut self, cx: &mut NodeContext, from: NodeId) {
+    pub(crate) fn retry_after_layout_mismatch(&mut self, cx: &mut NodeContext, from: NodeId) {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
             let Some(state) = self.requests.get_mut(&id) else {
@@ -191,11 +192,13 @@ impl Coordinator {
                     self.send_write_to(cx, id, from);
                     self.advance_write(cx, id);
                 }
-                RequestKind::Forward(forward) if forward.wrong_layout && forward.at().is_none() => {
+                RequestKind::Forward(forward)
+                    if forward.wrong_layout && forward.current_coordinator().is_none() =>
+                {
                     self.retarget_forward(cx, id);
                 }
                 RequestKind::Change(change) if change.had_wrong_layout(from) => {
-                    self.propose_to(cx, id, from);
+                    self.resend_proposal_to(cx, id, from);
                 }
                 _ => {}
             }
@@ -207,7 +210,7 @@ impl Coordinator {
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
-        if !forward.wrong_layout || forward.at().is_some() {
+        if !forward.wrong_layout || forward.current_coordinator().is_some() {
             return;
         }
         let candidates = failover_candidates(cx, &forward.request, forward.routing);

@@ -1,4 +1,5 @@
-//! Region affinity: `local_quorum` refers to the region of the node that gets a client's request.
+//! Region affinity: `local_quorum` refers to the region of the node that receives the client's
+//! request.
 //!
 //! Local quorums overlap only within a region, so the receiving node keeps a request in its region,
 //! however slow the replicas there are ([`Locality`]). If the region has no replicas of the key,
@@ -28,15 +29,17 @@ pub(crate) enum Locality {
 }
 
 impl Locality {
-    /// The locality that a request's quorums imply. `may_read` says whether the write to a key may
-    /// use a read quorum.
+    /// Returns the locality implied by a request's quorums. `may_read` tells whether a write to a
+    /// key may need a quorum read.
     pub(crate) fn of(
         cx: &NodeContext,
         req: &KeyRequest,
         may_read: impl Fn(&KeyWrite, &[Operation]) -> bool,
     ) -> Locality {
-        let (request, target, options) = (&req.request, &req.target, req.options());
-        let of_key = |defaults: &BucketDefaults, reads: bool| {
+        let request = &req.request;
+        let target = &req.target;
+        let options = req.options();
+        let key_locality = |defaults: &BucketDefaults, reads: bool| {
             let is_local =
                 |requested: Option<Quorum>, default| requested.unwrap_or(default) == Quorum::Local;
             let reads_locally =
@@ -53,17 +56,20 @@ impl Locality {
             }
         };
         let Request::Write(write) = request else {
-            return of_key(&target.policy.defaults, true);
+            return key_locality(&target.policy.defaults, true);
         };
-        let keys = write.keys.iter().zip(&req.operations);
-        let keys = keys.map(|(key, operations)| {
-            let reads = may_read(key, operations);
-            if *key.bucket == *target.bucket {
-                of_key(&target.policy.defaults, reads)
-            } else {
-                of_key(&cx.buckets.resolve(&key.bucket).1.defaults, reads)
-            }
-        });
+        let keys = write
+            .keys
+            .iter()
+            .zip(&req.operations)
+            .map(|(key, operations)| {
+                let reads = may_read(key, operations);
+                if *key.bucket == *target.bucket {
+                    key_locality(&target.policy.defaults, reads)
+                } else {
+                    key_locality(&cx.buckets.resolve(&key.bucket).1.defaults, reads)
+                }
+            });
         keys.max().unwrap_or(Locality::Any)
     }
 
@@ -76,18 +82,18 @@ impl Locality {
         target: &'a KeyTarget,
     ) -> impl Iterator<Item = &'a ReplicaNode> + Clone + use<'a> {
         let placement = &target.policy.placement;
-        let all = placement.readers(target.vnode.partition).iter();
-        let is_here = |replica: &&ReplicaNode| replica.region == placement.region();
+        let replicas = placement.readers(target.vnode.partition).iter();
+        let is_local = |replica: &&ReplicaNode| replica.region == placement.region();
         let is_connected = |replica: &ReplicaNode| {
             (cx.is_up(replica.node) && !cx.is_stopping(replica.node))
                 || cx.may_connect_soon(replica.node)
         };
-        let stays = match self {
+        let is_confined_to_region = match self {
             Locality::Any => false,
-            Locality::PreferLocal => all.clone().filter(is_here).any(is_connected),
-            Locality::LocalOnly => all.clone().any(|replica| is_here(&replica)),
+            Locality::PreferLocal => replicas.clone().filter(is_local).any(is_connected),
+            Locality::LocalOnly => replicas.clone().any(|replica| is_local(&replica)),
         };
-        all.filter(move |replica| !stays || is_here(replica))
+        replicas.filter(move |replica| !is_confined_to_region || is_local(replica))
     }
 
     /// The node ids of [`Locality::replicas`].
@@ -103,12 +109,13 @@ impl Locality {
 /// The origin of a request forwarded from a region without replicas of the key, including a joining
 /// or retiring region. `None` for all other requests.
 pub(crate) fn remote_origin(req: &KeyRequest) -> Option<RemoteOrigin> {
-    let (node, target) = (req.forwarded_by()?, &req.target);
+    let node = req.forwarded_by()?;
+    let target = &req.target;
     let placement = &target.policy.placement;
     let region = placement.region_of(node);
     let mut layouts = placement.writers(target.vnode.partition);
-    let has_copies = layouts.all(|replicas| replicas.iter().any(|r| r.region == region));
-    (!has_copies).then_some(RemoteOrigin {
+    let has_replicas = layouts.all(|replicas| replicas.iter().any(|r| r.region == region));
+    (!has_replicas).then_some(RemoteOrigin {
         node,
         needs_owner_quorum: false,
     })

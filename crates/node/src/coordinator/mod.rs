@@ -91,7 +91,7 @@ pub(crate) struct Coordinator {
     follow_ups: SmallMap<RequestId, (RequestId, u32)>,
     /// Maps the message id of each in-flight scan to its listing.
     scans: SmallMap<RequestId, RequestId>,
-    /// The size of the values that all requests hold, in bytes.
+    /// The total size of the values held by in-flight requests, in bytes.
     bytes_in_flight: usize,
     /// The timers of all requests.
     timers: BTreeSet<(Time, RequestId, Timer)>,
@@ -176,7 +176,7 @@ impl Coordinator {
         others.into_iter().flatten().chain(timer).min()
     }
 
-    /// The layout as JSON.
+    /// Returns the JSON description of the layout.
     pub(crate) fn layout_json(&self, cx: &NodeContext) -> Bytes {
         let json = self
             .layout_json
@@ -189,7 +189,7 @@ impl Coordinator {
         self.layout_json.take();
     }
 
-    /// Configures request reporting.
+    /// Configures the slow log and request tracing events.
     pub(crate) fn set_request_log(&mut self, request_log: RequestLogConfig) {
         self.request_log = request_log;
     }
@@ -269,11 +269,12 @@ pub(crate) struct RequestContext {
     pub(crate) principals: Vec<Principal>,
     /// See [`Header::uses_response_memory`](quorate_protocol::Header::uses_response_memory).
     pub(crate) uses_response_memory: bool,
-    /// The ownership under which the request runs, if it is an exclusive write or a read for one.
+    /// The ownership under which the request runs, if it is an exclusive write or the pre-read of
+    /// one.
     pub(crate) ownership: Option<OwnershipId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.
     pub(crate) disk_wait: Option<Duration>,
-    /// The id of the request in the queues of its stages. `None` until it first waits.
+    /// The request's id in the wait queues. `None` until it first waits.
     pub(crate) waiting_id: Option<RequestId>,
 }
 
@@ -327,7 +328,7 @@ pub(crate) enum Timer {
     Reconnect,
     /// Retry a write on bootstrapping replicas.
     Resend,
-    /// A write sends its withheld hints.
+    /// Send a write's withheld hints.
     Hints,
     /// A delayed read repair is due.
     Repair,
@@ -373,7 +374,7 @@ impl Coordinator {
     pub(crate) fn on_subrequest_ended(&mut self, cx: &mut NodeContext) {
         match self.ended_subrequests.pop_front() {
             Some(Subrequest::BucketCheck(check)) => self.on_bucket_checked(cx, *check),
-            Some(Subrequest::KeyRead(read)) if self.consensus_state(read.of).is_some() => {
+            Some(Subrequest::KeyRead(read)) if self.consensus_state(read.parent).is_some() => {
                 self.on_catch_up_read(cx, read);
             }
             Some(Subrequest::KeyRead(read)) => self.on_key_read(cx, read),
@@ -387,18 +388,18 @@ pub(crate) struct BucketCheck {
     pub(crate) request_cx: RequestContext,
     /// The change, and the generation of the bucket that was checked.
     pub(crate) request: (BucketRequest, u32),
-    /// The response of the listing: at most one key.
+    /// The listing's response, which contains at most one key.
     pub(crate) found: Response,
 }
 
 /// A completed pre-read.
 pub(crate) struct KeyRead {
-    /// The parent write.
-    pub(crate) of: RequestId,
+    /// The write that is waiting for the read.
+    pub(crate) parent: RequestId,
     pub(crate) read: RequestId,
-    /// The result, or the response of the read if it failed.
+    /// The result, or the error response if the read failed.
     pub(crate) found: Result<KeyReadResult, Response>,
-    /// The request's explanation, if the read took it over.
+    /// The parent's explanation, if the read has been adding to it.
     pub(crate) log: Option<Box<ExplainLog>>,
 }
 

@@ -30,55 +30,57 @@ pub(crate) fn decode_operations(write: &Write) -> Result<DecodedOperations, Reje
     keys.collect()
 }
 
-/// Decodes operations. `named` counts the elements and fields that their request names.
-fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Rejection> {
-    let decode = |bytes: &Bytes| {
-        let operation = Operation::decode(bytes);
-        let operation = operation
+/// Decodes operations. `named` is the running count of elements and fields in the request.
+fn decode_all(encoded: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Rejection> {
+    let mut operations = Vec::new();
+    for bytes in encoded {
+        let operation = Operation::decode(bytes)
             .map_err(|e| Rejection::Malformed(format!("cannot decode the operation: {e}")))?;
         *named += operation.named();
         if *named > NAMED_MAX {
-            Err(Rejection::InvalidArgument(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "too many elements and fields (limit {NAMED_MAX}); split the request"
-            )))
-        } else {
-            Ok(operation)
+            )));
         }
-    };
-    operations.iter().map(decode).collect()
+        operations.push(operation);
+    }
+    Ok(operations)
 }
 
 /// The read purpose of a get.
 pub(crate) fn purpose_of(get: &Get, target: &KeyTarget) -> Result<ReadPurpose, Rejection> {
-    // In other buckets, the response shows the client that the bucket is empty or has another kind.
-    let commands = get.commands.as_ref();
-    let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
+    // A bucket that supports no commands gets a plain response, from which the client learns that
+    // the bucket is empty or of another kind.
+    if !target.policy.values.has_commands {
+        return Ok(ReadPurpose::Response);
+    }
+    let Some(commands) = &get.commands else {
         return Ok(ReadPurpose::Response);
     };
-    let read_only = |operation: Operation| match operation.into_command() {
-        Some(command) if command.only_reads() => Ok(command),
-        _ => Err(Rejection::Malformed(
-            "only read-only commands are allowed in a get request".to_owned(),
-        )),
-    };
-    let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);
-    commands
+    decode_all(commands, &mut 0)?
+        .into_iter()
+        .map(|operation| match operation.into_command() {
+            Some(command) if command.only_reads() => Ok(command),
+            _ => Err(Rejection::Malformed(
+                "only read-only commands are allowed in a get request".to_owned(),
+            )),
+        })
         .collect::<Result<_, _>>()
         .map(ReadPurpose::Commands)
 }
 
-/// Whether a write probably needs only the header of its record: it stores a large value, whatever
-/// the key has now. `operations` are its decoded operations.
-pub(crate) fn tries_header(
+/// Whether a write probably needs only the header of its record, because it stores a large value
+/// regardless of the current one. `operations` are its decoded operations.
+pub(crate) fn may_need_only_header(
     cx: &NodeContext,
     key_write: &KeyWrite,
     operations: &[Operation],
 ) -> bool {
-    let is_blind_command = |one: &Operation| one.kind_of_command().is_some() && one.is_blind();
+    let is_blind_command = |op: &Operation| op.required_bucket_kind().is_some() && op.is_blind();
     let bytes = match &key_write.action {
         Action::Put(values) => values.iter().map(|new| new.value.data.len()).sum(),
         Action::Change(change) if operations.iter().all(is_blind_command) => {
-            change.operations.iter().map(|one| one.len()).sum()
+            change.operations.iter().map(|op| op.len()).sum()
         }
         _ => 0,
     };

@@ -1,7 +1,6 @@
-//! Write ownership, by distributed mutual exclusion: of the replicas of a vnode that reach each
-//! other, only one at a time coordinates *exclusive* writes. These are conditional writes, bounded
-//! increments, Redis writes, and all requests in linearizable buckets. This is rule R19. Decision
-//! 39 gives the reasons.
+//! Write ownership, by distributed mutual exclusion (rule R19, decision 39): among the mutually
+//! reachable replicas of a vnode, only one at a time coordinates *exclusive* writes. These are
+//! conditional writes, bounded increments, Redis writes, and all requests in linearizable buckets.
 //!
 //! All nodes route these writes to the first replica (`paths::owner`), but briefly disagree on
 //! which one that is when it stops or returns, or when the layout changes. A replica therefore
@@ -38,11 +37,11 @@ use crate::time::Time;
 /// The retransmission interval for permission requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long writes wait for a permission. Healthy replicas grant it much sooner. Afterwards, each
-/// write reads its keys first, until the permission arrives.
+/// How long writes wait for a permission. Healthy replicas grant it much sooner. After this
+/// timeout, each write reads its keys first until the permission arrives.
 const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The ownerships of this node.
+/// This node's ownership state for each vnode.
 #[derive(Default)]
 pub(crate) struct OwnershipTable {
     all: BTreeMap<OwnershipId, Ownership>,
@@ -84,7 +83,7 @@ impl Ownership {
     }
 }
 
-/// The ownership that the exclusive writes of a key need.
+/// Returns the ownership required for exclusive writes to a key.
 pub(crate) fn ownership_of(target: &KeyTarget) -> OwnershipId {
     OwnershipId {
         vnode: target.vnode,
@@ -93,7 +92,7 @@ pub(crate) fn ownership_of(target: &KeyTarget) -> OwnershipId {
 }
 
 /// The ownership for which a request waits.
-fn awaited_by(kind: &RequestKind) -> Option<OwnershipId> {
+fn awaited_ownership(kind: &RequestKind) -> Option<OwnershipId> {
     if let RequestKind::Waiting(write) = kind
         && let Stage::Ownership(id) = write.stage
     {
@@ -112,16 +111,22 @@ fn contenders(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
     nodes
 }
 
-/// Whether the region of a replica has its own owner for local conditions. It has none if it only
-/// takes the place of this node's region, because no layout then allows two owners.
+/// Whether `node`'s region has its own owner for local conditions. It does not if that region
+/// merely replaces this node's region, because no single layout then contains both.
 fn has_separate_owner(cx: &NodeContext, vnode: VnodeId, node: NodeId) -> bool {
     cx.buckets
         .placement(vnode.keyspace)
         .is_some_and(|placement| {
-            let (own, other) = (placement.region(), placement.region_of(node));
-            let has = |all: &[ReplicaNode], region: u16| all.iter().any(|one| one.region == region);
+            let local = placement.region();
+            let other = placement.region_of(node);
+            let contains_region = |replicas: &[ReplicaNode], region: u16| {
+                replicas.iter().any(|replica| replica.region == region)
+            };
             let mut layouts = placement.writers(vnode.partition);
-            own != other && layouts.any(|all| has(all, own) && has(all, other))
+            local != other
+                && layouts.any(|replicas| {
+                    contains_region(replicas, local) && contains_region(replicas, other)
+                })
         })
 }
 
@@ -152,7 +157,7 @@ impl OwnershipTable {
         request_cx: &RequestContext,
         kind: &RequestKind,
     ) {
-        if let Some(id) = awaited_by(kind) {
+        if let Some(id) = awaited_ownership(kind) {
             self.all.entry(id).or_default().waiting.insert(request);
             self.due.insert(id);
         } else if let Some(id) = request_cx.ownership {
@@ -167,7 +172,7 @@ impl OwnershipTable {
         request_cx: &RequestContext,
         kind: &RequestKind,
     ) {
-        let (id, is_waiting) = match (awaited_by(kind), request_cx.ownership) {
+        let (id, is_waiting) = match (awaited_ownership(kind), request_cx.ownership) {
             (Some(id), _) => (id, true),
             (_, Some(id)) => (id, false),
             (_, None) => return,
@@ -211,8 +216,7 @@ impl OwnershipTable {
     /// Treats [`ReplicaReply::Done`] as a grant if it matches an outstanding permission request. A
     /// rejected request is retried.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
-        let mut all = self.all.iter_mut();
-        if let Some((id, ownership)) = all.find(|(_, ownership)| {
+        if let Some((id, ownership)) = self.all.iter_mut().find(|(_, ownership)| {
             ownership
                 .requested
                 .get(&from)
@@ -230,7 +234,7 @@ impl OwnershipTable {
         self.forget_permissions(cx, node);
     }
 
-    /// Gives up all permissions of a node.
+    /// Gives up all permissions granted by `node`.
     pub(crate) fn forget_permissions(&mut self, cx: &NodeContext, node: NodeId) {
         for (id, ownership) in self
             .all
@@ -242,7 +246,8 @@ impl OwnershipTable {
         }
     }
 
-    /// Handles a layout change. Nodes that were temporarily not replicas received no requests.
+    /// Discards all permissions after a layout change, because a node that was temporarily not a
+    /// replica has missed permission requests.
     pub(crate) fn on_layouts_changed(&mut self) {
         for (id, ownership) in &mut self.all {
             ownership.is_held = false;
@@ -255,17 +260,19 @@ impl OwnershipTable {
     /// Grants due permissions and requests missing ones. If this node is the owner, returns the
     /// writes to start, and whether another replica may have been the owner before.
     fn advance(&mut self, cx: &mut NodeContext, id: OwnershipId) -> Option<(Vec<RequestId>, bool)> {
-        let (me, now) = (cx.config.me, cx.now);
+        let me = cx.config.me;
+        let now = cx.now;
         let ownership = self.all.get_mut(&id)?;
         if ownership.running == 0 {
-            let goes_first = |(node, requester): &(&NodeId, &PermissionRequest)| {
-                ownership.waiting.is_empty() || **node < me || requester.has_waited_one_round
-            };
-            let first = ownership.requesters.iter().filter(goes_first);
-            let first: Vec<_> = first
+            let grants: Vec<_> = ownership
+                .requesters
+                .iter()
+                .filter(|(node, requester)| {
+                    ownership.waiting.is_empty() || **node < me || requester.has_waited_one_round
+                })
                 .map(|(node, requester)| (*node, requester.id))
                 .collect();
-            for (node, request) in first {
+            for (node, request) in grants {
                 ownership.requesters.remove(&node);
                 ownership.forget(node);
                 cx.send(node, Message::Reply(request, ReplicaReply::Done));
@@ -289,13 +296,16 @@ impl OwnershipTable {
                 continue;
             }
             if cx.is_up(node) {
-                let message = || (cx.call(node, ReplicaRequest::Ownership(id)), now);
-                let (_, requested_at) = *ownership.requested.entry(node).or_insert_with(message);
+                let (_, requested_at) = *ownership
+                    .requested
+                    .entry(node)
+                    .or_insert_with(|| (cx.call(node, ReplicaRequest::Ownership(id)), now));
                 may_begin &= now.since(requested_at) >= PERMISSION_TIME_MAX;
             } else {
                 let requested_at = self.unconnected.get(&node);
-                let has_asked = requested_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
-                if has_asked || cx.may_connect_soon(node) {
+                let has_requested =
+                    requested_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
+                if has_requested || cx.may_connect_soon(node) {
                     may_begin = false;
                     log_debug!(
                         cx,
@@ -354,7 +364,7 @@ impl Coordinator {
         if self.ownerships.due.is_empty() {
             return None;
         }
-        let mut new = Vec::new();
+        let mut acquired = Vec::new();
         for id in std::mem::take(&mut self.ownerships.due) {
             let Some((writes, is_new)) = self.ownerships.advance(cx, id) else {
                 continue;
@@ -362,13 +372,13 @@ impl Coordinator {
             if is_new {
                 cx.emit(Event::OwnershipAcquired);
                 log_debug!(cx, "ownership acquired", vnode = cx.vnode_name(id.vnode));
-                cx.missed_writes_at.insert(id.vnode, cx.now);
-                new.push(id.vnode);
+                cx.freshness.record_missed_writes(id.vnode, cx.now);
+                acquired.push(id.vnode);
             }
             for write in writes {
                 self.resume(cx, write);
             }
         }
-        Some(new)
+        Some(acquired)
     }
 }

@@ -10,7 +10,7 @@ use crate::context::parked::{ParkedWork, WaitCondition};
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::key_request::KeyRequest;
-use crate::coordinator::operations::tries_header;
+use crate::coordinator::operations::may_need_only_header;
 use crate::coordinator::waiting::Stage;
 use crate::replica::rows::prefetch::hint_rows;
 use crate::replica::rows::{KeyRef, leaves};
@@ -24,12 +24,14 @@ pub(crate) fn wait_for_write(cx: &NodeContext, req: &KeyRequest) -> Option<WaitC
     let target = &req.target;
     let header_only = || match (req.writes(), &req.operations[..]) {
         ([key], [operations]) if cx.is_replica(target.vnode) => {
-            let at = KeyRef::new(target.vnode, target.id, key.key.as_bytes());
-            tries_header(cx, key, operations).then(|| leaves::shortcut(at))
+            let key_ref = KeyRef::new(target.vnode, target.id, key.key.as_bytes());
+            may_need_only_header(cx, key, operations).then(|| leaves::shortcut(key_ref))
         }
         _ => None,
     };
-    cx.wait_for_rows(req.writes().len(), header_only, || rows(cx, req))
+    cx.wait_for_rows(req.writes().len(), header_only, || {
+        rows_to_prefetch(cx, req)
+    })
 }
 
 /// The wait required before this node can load a request's full records.
@@ -38,7 +40,7 @@ pub(crate) fn wait_for_records(cx: &NodeContext, req: &KeyRequest) -> Option<Wai
         return None;
     }
     let key_count = req.writes().len().max(1);
-    cx.wait_for_rows(key_count, || None, || rows(cx, req))
+    cx.wait_for_rows(key_count, || None, || rows_to_prefetch(cx, req))
 }
 
 fn is_prefetched(req: &KeyRequest) -> bool {
@@ -46,16 +48,18 @@ fn is_prefetched(req: &KeyRequest) -> bool {
 }
 
 /// The rows of a request's keys: records on a replica, and hints on a fallback.
-fn rows(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
+fn rows_to_prefetch(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
     let target = &req.target;
     let Request::Write(write) = &req.request else {
         let key = (target.id, target.key.as_bytes());
-        return cx.replica.rows_of(target.vnode, [key]);
+        return cx.replica.rows_for_keys(target.vnode, [key]);
     };
-    let keys = write.keys.iter();
-    let keys = keys.map(|key| (cx.buckets.resolve(&key.bucket).0, key.key.as_bytes()));
+    let keys = write
+        .keys
+        .iter()
+        .map(|key| (cx.buckets.resolve(&key.bucket).0, key.key.as_bytes()));
     if cx.is_replica(target.vnode) {
-        return cx.replica.rows_of(target.vnode, keys);
+        return cx.replica.rows_for_keys(target.vnode, keys);
     }
     let mut targets = cx.replica.hint_targets();
     targets.extend(cx.primaries(target.vnode));
@@ -63,7 +67,7 @@ fn rows(cx: &NodeContext, req: &KeyRequest) -> Vec<Row> {
 }
 
 impl Coordinator {
-    /// Parks a request until `wait` is over.
+    /// Parks a request until the condition `wait` is met.
     pub(crate) fn park(
         &mut self,
         cx: &mut NodeContext,
@@ -72,7 +76,8 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         cx.check_park_capacity()
             .inspect_err(|_| cx.emit(Event::ParkedRejected))?;
-        let (bytes, deadline) = (req.request.bytes(), req.request_cx.deadline);
+        let bytes = req.request.bytes();
+        let deadline = req.request_cx.deadline;
         let id = self.wait(cx, req.request_cx, req.header, req.request, Stage::Prefetch);
         cx.park(ParkedWork::Write(id), wait, bytes, deadline);
         Ok(())
@@ -92,7 +97,8 @@ impl Coordinator {
                     self.finish(cx, id, Response::Rejected(rejection));
                 }
                 _ => {
-                    // The prefetch has not ended. The write waits again if it must stay here.
+                    // The prefetch is incomplete, so the write parks again if it is routed back to
+                    // this node.
                     if let Some(write) = self.waiting_mut(id) {
                         write.stage = Stage::Validation;
                     }
@@ -103,11 +109,11 @@ impl Coordinator {
     }
 
     /// Records a request's disk wait time.
-    pub(crate) fn note_disk_wait(&mut self, cx: &NodeContext, id: RequestId, waited: Duration) {
+    pub(crate) fn set_disk_wait(&mut self, cx: &NodeContext, id: RequestId, waited: Duration) {
         if let Some(state) = self.requests.get_mut(&id) {
             state.request_cx.disk_wait = Some(waited);
             if let Some(log) = &mut state.request_cx.explain_log {
-                log.waited_for_disk(cx.now, cx.config.me, waited);
+                log.record_disk_wait(cx.now, cx.config.me, waited);
             }
         }
     }

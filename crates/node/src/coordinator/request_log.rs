@@ -9,13 +9,13 @@ use crate::context::NodeContext;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, RequestState};
 
 impl Coordinator {
-    /// Records that a node has replied to a message of a request.
+    /// Records a node's reply for the slow log and for tracing.
     pub(crate) fn log_reply(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
         from: NodeId,
-        what: &'static str,
+        label: &'static str,
     ) {
         let request_log = self.request_log;
         let Some(state) = self.requests.get_mut(&id) else {
@@ -25,48 +25,54 @@ impl Coordinator {
             state.replies.push((from, cx.now));
         }
         if request_log.own_replica && from == cx.config.me {
-            report_own_replica(cx, &state.request_cx, what);
+            report_local_replica(cx, &state.request_cx, label);
         }
     }
 
-    /// Reports a completed request. A slow log entry is returned without its outcome, which is not
-    /// known yet.
+    /// Builds the slow log entry of a completed request. The outcome is not known yet, and is added
+    /// by [`SlowLogEntry::report`].
     pub(crate) fn slow_log_entry(
         &self,
         cx: &mut NodeContext,
         state: &RequestState,
     ) -> SlowLogEntry {
-        if self.request_log.own_replica && awaits_own_copy(&state.kind, cx.config.me) {
-            report_own_replica(cx, &state.request_cx, "sync pending");
+        if self.request_log.own_replica && is_local_sync_pending(&state.kind, cx.config.me) {
+            report_local_replica(cx, &state.request_cx, "sync pending");
         }
         let RequestContext { began, trace, .. } = state.request_cx;
         let took = cx.now.since(began);
-        let slower_than = self.request_log.slower_than;
-        let is_slow = slower_than.is_some_and(|least| took >= least);
-        let about = about(&state.kind).filter(|_| is_slow);
-        SlowLogEntry(about.map(|(operation, bucket, key)| {
-            let replies = state.replies.iter();
-            Box::new(SlowRequest {
-                trace_id: trace.map(|trace| trace.trace_id),
-                operation,
-                bucket: bucket.to_owned(),
-                key: key.to_owned(),
-                partition: cx.target(bucket, key).vnode.partition,
-                outcome: "",
-                took,
-                forwarded: matches!(state.kind, RequestKind::Forward(_)),
-                replicas: replies.map(|(node, at)| (*node, at.since(began))).collect(),
-                silent: silent(state),
-            })
-        }))
+        let is_slow = self
+            .request_log
+            .slower_than
+            .is_some_and(|threshold| took >= threshold);
+        if !is_slow {
+            return SlowLogEntry(None);
+        }
+        SlowLogEntry(
+            describe_request(&state.kind).map(|(operation, bucket, key)| {
+                let replies = state.replies.iter();
+                Box::new(SlowRequest {
+                    trace_id: trace.map(|trace| trace.trace_id),
+                    operation,
+                    bucket: bucket.to_owned(),
+                    key: key.to_owned(),
+                    partition: cx.target(bucket, key).vnode.partition,
+                    outcome: "",
+                    took,
+                    forwarded: matches!(state.kind, RequestKind::Forward(_)),
+                    replicas: replies.map(|(node, at)| (*node, at.since(began))).collect(),
+                    silent: unresponsive_nodes(state),
+                })
+            }),
+        )
     }
 }
 
-fn report_own_replica(cx: &mut NodeContext, request_cx: &RequestContext, what: &'static str) {
+fn report_local_replica(cx: &mut NodeContext, request_cx: &RequestContext, label: &'static str) {
     if let Some(trace) = request_cx.trace {
         cx.output(Output::LocalReplica(LocalReplicaEvent {
             trace,
-            what,
+            what: label,
             after: cx.now.since(request_cx.began),
         }));
     }
@@ -74,7 +80,7 @@ fn report_own_replica(cx: &mut NodeContext, request_cx: &RequestContext, what: &
 
 /// Whether the local copy of a write is still unsynced. Its reply will arrive after the request has
 /// completed, and is not reported.
-fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
+fn is_local_sync_pending(kind: &RequestKind, me: NodeId) -> bool {
     let RequestKind::Write(write) = kind else {
         return false;
     };
@@ -83,18 +89,18 @@ fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
 }
 
 /// The nodes with outstanding responses.
-fn silent(state: &RequestState) -> Vec<NodeId> {
+fn unresponsive_nodes(state: &RequestState) -> Vec<NodeId> {
     let mut contacted = match &state.kind {
         RequestKind::Write(write) => write.contacted(),
         RequestKind::Read(read) => read.contacted(),
         RequestKind::Forward(forward) => forward.contacted(),
         _ => Vec::new(),
     };
-    contacted.retain(|node| state.replies.iter().all(|(replies, _)| replies != node));
+    contacted.retain(|node| state.replies.iter().all(|(sender, _)| sender != node));
     contacted
 }
 
-/// The report of a slow request that has ended. Most requests have none.
+/// The slow log entry of a completed request. Empty unless the request was slow.
 pub(crate) struct SlowLogEntry(Option<Box<SlowRequest>>);
 
 impl SlowLogEntry {
@@ -109,15 +115,15 @@ impl SlowLogEntry {
 
 /// The operation, bucket and key of a request. `None` if the request is not about a key or a
 /// bucket.
-fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
+fn describe_request(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
     match kind {
         RequestKind::Write(write) => {
             Some((write.operation, &write.target.bucket, &write.target.key))
         }
         RequestKind::Read(read) => {
             // Report the client's write, not its pre-read.
-            let is_system_bucket = read.purpose.parent_write().is_none();
-            is_system_bucket.then_some(("get", &read.target.bucket, &read.target.key))
+            let is_client_read = read.purpose.parent_write().is_none();
+            is_client_read.then_some(("get", &read.target.bucket, &read.target.key))
         }
         RequestKind::Forward(forward) => {
             let (bucket, key) = forward.request.target()?;

@@ -15,9 +15,9 @@ use crate::replica::session::Session;
 /// The quorums and options of a read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadRequirements {
-    /// How many must respond.
+    /// The replies that the read needs.
     pub(crate) r: QuorumSpec,
-    /// How many of these must be primaries.
+    /// The replies that must come from primaries.
     pub(crate) pr: QuorumSpec,
     /// Whether fallbacks may replace primaries, except for `pr`.
     pub(crate) sloppy: bool,
@@ -59,8 +59,9 @@ pub(crate) struct WriteRequirements {
 impl WriteRequirements {
     /// Whether this replica's acknowledgement counts towards any quorum.
     pub(crate) fn needs_ack_from(&self, node: NodeId) -> bool {
-        let all = [&self.w, &self.pw, &self.dw];
-        all.iter().any(|needed| needed.counts(node))
+        [&self.w, &self.pw, &self.dw]
+            .iter()
+            .any(|quorum| quorum.counts(node))
     }
 }
 
@@ -96,7 +97,7 @@ impl<'a> QuorumRequirements<'a> {
         }
     }
 
-    /// The quorum for one parameter of the request, among these replicas.
+    /// Resolves one quorum option, such as `r` or `w`, against these replicas.
     fn quorum_spec(
         &self,
         replicas: &[ReplicaNode],
@@ -107,13 +108,16 @@ impl<'a> QuorumRequirements<'a> {
     ) -> Result<QuorumSpec, Rejection> {
         let quorum = self.quorum(replicas, requested, default);
         let in_region = |region| QuorumSpec::new(name, quorum, replicas, region, may_be_zero);
-        let own = in_region(self.placement.region());
-        let Some(origin) = self.origin.filter(|_| quorum == Quorum::Local) else {
-            return own;
+        let local = in_region(self.placement.region());
+        if quorum != Quorum::Local {
+            return local;
+        }
+        let Some(origin) = self.origin else {
+            return local;
         };
         let needed = in_region(self.placement.region_of(origin.node))?;
         Ok(if origin.needs_owner_quorum {
-            needed.and(own?)
+            needed.and(local?)
         } else {
             needed
         })
@@ -134,7 +138,7 @@ impl<'a> QuorumRequirements<'a> {
         needed.and(majority.expect("a majority is possible"))
     }
 
-    /// The quorum for a parameter of a read, among the replicas that respond to reads.
+    /// Resolves a read's quorum option against the replicas that serve reads.
     fn read_quorum(
         &self,
         name: &str,
@@ -146,8 +150,8 @@ impl<'a> QuorumRequirements<'a> {
         self.quorum_spec(replicas, name, requested, default, may_be_zero)
     }
 
-    /// The quorum for a parameter of a write. It consists of one quorum in each live layout that
-    /// has replicas.
+    /// Resolves a write's quorum option. The result requires a quorum in each live layout that has
+    /// replicas.
     fn write_quorum(
         &self,
         name: &str,
@@ -166,7 +170,8 @@ impl<'a> QuorumRequirements<'a> {
     /// Describes the quorums for an explanation, for example `w=2 of 3`. A quorum that can never be
     /// met is left out, because the request is rejected anyway.
     pub(crate) fn describe(&self, reads: bool, writes: bool) -> Vec<String> {
-        let (options, defaults) = (self.options, self.defaults);
+        let options = self.options;
+        let defaults = self.defaults;
         let all = [
             (reads, false, "r", options.r, defaults.r),
             (reads, false, "pr", options.pr, defaults.pr),
@@ -258,32 +263,32 @@ impl<'a> QuorumRequirements<'a> {
     }
 }
 
-/// The quorums and options of a write to these keys. Their buckets may have different defaults, and
-/// the write meets all of them.
+/// Returns the quorums and options of a write to these keys. If their buckets have different
+/// defaults, the write must satisfy all of them.
 pub(crate) fn write_requirements<'a>(
     targets: impl Iterator<Item = &'a KeyTarget>,
     options: &Options,
     session: Option<&Arc<Session>>,
 ) -> Result<WriteRequirements, Rejection> {
     let mut buckets = BTreeSet::new();
-    let mut all: Option<WriteRequirements> = None;
+    let mut combined: Option<WriteRequirements> = None;
     for target in targets {
         if !buckets.insert(target.id) {
             continue;
         }
         target.policy.placement.check_writable(&target.bucket)?;
         let requirements = QuorumRequirements::new(target, options, session).write()?;
-        all = Some(match all {
+        combined = Some(match combined {
             None => requirements,
-            Some(all) => WriteRequirements {
-                w: all.w.and(requirements.w),
-                pw: all.pw.and(requirements.pw),
-                dw: all.dw.and(requirements.dw),
-                sloppy: all.sloppy && requirements.sloppy,
-                durable: all.durable || requirements.durable,
-                ..all
+            Some(combined) => WriteRequirements {
+                w: combined.w.and(requirements.w),
+                pw: combined.pw.and(requirements.pw),
+                dw: combined.dw.and(requirements.dw),
+                sloppy: combined.sloppy && requirements.sloppy,
+                durable: combined.durable || requirements.durable,
+                ..combined
             },
         });
     }
-    Ok(all.expect("a write has keys"))
+    Ok(combined.expect("a write has keys"))
 }

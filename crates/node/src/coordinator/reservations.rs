@@ -25,15 +25,16 @@ use crate::time::Time;
 /// and bounds how long a failed client can block the key.
 const RESERVATION_MAX: Duration = Duration::from_millis(250);
 
-/// The longest round trip that extends a reservation. A congested link measures much more.
+/// The cap on the round-trip time added to a reservation's timeout. Congested links report much
+/// higher times.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 
 /// The maximum number of reservations, and of waiters per reservation. Further requests proceed
 /// without reserving or waiting.
 const RESERVATIONS_MAX: usize = 256;
 const WAITING_MAX: usize = 512;
-/// The same for non-Redis buckets. There, the write that releases a reservation passes admission
-/// control, so the waiters must stay well below the lowest concurrency limit.
+/// The waiter limit for non-Redis buckets. There, the write that releases a reservation is subject
+/// to admission control, so the number of waiters must be well below the lowest concurrency limit.
 const WAITING_BEFORE_ADMISSION_MAX: usize = 16;
 
 /// A bucket, and a group of its keys.
@@ -55,7 +56,7 @@ pub(crate) struct Reservation {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReservationDecision {
     Granted,
-    /// It may start, and then releases the reservation with this timer.
+    /// The request may start, and then releases the reservation with this timer id.
     Releases(RequestId),
     /// Another client has reserved the group.
     Blocked,
@@ -68,13 +69,16 @@ fn group_of(target: &KeyTarget) -> GroupKey {
 
 /// The reservation timeout. If the owner serves all regions, the read quorum and the client may
 /// each add a cross-region round trip.
-fn duration_max(cx: &NodeContext, target: &KeyTarget) -> Duration {
+fn reservation_timeout(cx: &NodeContext, target: &KeyTarget) -> Duration {
     if target.policy.local_conditions {
         return RESERVATION_MAX;
     }
-    let links = cx.host_stats.links.iter();
-    let far = links.filter(|(node, _)| !cx.is_in_own_region(**node));
-    let round_trip = far.map(|(_, link)| link.round_trip).max();
+    let remote_links = cx
+        .host_stats
+        .links
+        .iter()
+        .filter(|(node, _)| !cx.is_in_own_region(**node));
+    let round_trip = remote_links.map(|(_, link)| link.round_trip).max();
     RESERVATION_MAX + 2 * round_trip.unwrap_or_default().min(ROUND_TRIP_MAX)
 }
 
@@ -88,10 +92,8 @@ impl Coordinator {
         deadline: Time,
     ) -> ReservationDecision {
         let options = request.options().copied().unwrap_or_default();
-        let (number, only_reads) = (
-            options.reservation,
-            !request.is_write() && !options.before_write,
-        );
+        let number = options.reservation;
+        let only_reads = !request.is_write() && !options.before_write;
         if only_reads || (number.is_none() && self.reservations.is_empty()) {
             return ReservationDecision::Granted;
         }
@@ -116,8 +118,8 @@ impl Coordinator {
                 ReservationDecision::Granted
             };
         }
-        // Writes that wait for ownership may already have waited for a reservation. A new one would
-        // hold them back again.
+        // Do not reserve while writes are waiting for ownership. They may already have waited for
+        // one reservation, and a new one would delay them again.
         if let Some(number) = number
             && !request.is_write()
             // A draining node would reject the write that ends the reservation.
@@ -125,7 +127,7 @@ impl Coordinator {
             && self.reservations.len() < RESERVATIONS_MAX
             && !self.ownerships.is_awaited(ownership_of(target))
         {
-            let timer = (cx.now.after(duration_max(cx, target)), cx.fresh_id());
+            let timer = (cx.now.after(reservation_timeout(cx, target)), cx.fresh_id());
             self.timers.insert((timer.0, timer.1, Timer::Reservation));
             let reservation = Reservation {
                 number,
@@ -148,14 +150,19 @@ impl Coordinator {
     /// Releases the reservation with this timer. Blocked writes start before the next reservation,
     /// so they wait for at most one, regardless of contention.
     pub(crate) fn end_reservation(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let mut all = self.reservations.iter();
-        let group = all.find_map(|(group, held)| (held.timer.1 == id).then(|| group.clone()));
+        let group = self
+            .reservations
+            .iter()
+            .find_map(|(group, held)| (held.timer.1 == id).then(|| group.clone()));
         let Some(mut ended) = group.and_then(|group| self.reservations.remove(&group)) else {
             return;
         };
         self.timers.remove(&(ended.timer.0, id, Timer::Reservation));
-        let is_read = |id: &RequestId| self.waiting(*id).is_some_and(|w| !w.request.is_write());
-        ended.waiting.sort_by_key(is_read);
+        // Writes resume before reads.
+        ended.waiting.sort_by_key(|id| {
+            self.waiting(*id)
+                .is_some_and(|waiter| !waiter.request.is_write())
+        });
         for id in ended.waiting {
             cx.enqueue(LocalMessage::Resume(id));
         }

@@ -21,7 +21,7 @@ use crate::replica::write::change::check_response_bytes;
 impl Coordinator {
     /// The client-visible state of a key at `now_ms`, with a context that covers exactly that state
     /// (rule R8).
-    pub(crate) fn show(
+    pub(crate) fn visible_state(
         &self,
         cx: &NodeContext,
         target: &KeyTarget,
@@ -30,25 +30,24 @@ impl Coordinator {
         now_ms: u64,
     ) -> Result<KeyResponse, Rejection> {
         let rules = target.policy.rules();
-        let shown = if options.allow_oversized {
+        let view = if options.allow_oversized {
             rules.show_all(record, now_ms)
         } else {
             rules.show(record, now_ms)
         };
-        let Some(RecordView { content, context }) = shown.map_err(corrupt)? else {
+        let Some(RecordView { content, context }) = view.map_err(corrupt)? else {
             return Ok(KeyResponse::Absent);
         };
-        let context = self.seal(cx, target, &context);
+        let context = self.seal_context(cx, target, &context);
         Ok(KeyResponse::Found(match content {
             VisibleValue::Whole(values) => {
-                let found = |value: OpaqueValue| {
+                let siblings = values.into_iter().map(|value: OpaqueValue| {
                     Ok(LiveValue {
                         dot: value.dot.to_string(),
                         value: decode_value(&value.payload).map_err(Rejection::Corrupt)?,
                         expires_ms: value.expires_ms,
                     })
-                };
-                let siblings = values.into_iter().map(found);
+                });
                 KeyContent::Values {
                     siblings: siblings.collect::<Result<_, Rejection>>()?,
                     context,
@@ -65,7 +64,7 @@ impl Coordinator {
         }))
     }
 
-    /// The response to a get that has found this record.
+    /// Builds the response to a quorum read whose merged result is `record`.
     pub(crate) fn response_to_read(
         &self,
         cx: &NodeContext,
@@ -74,11 +73,11 @@ impl Coordinator {
         now_ms: u64,
     ) -> Result<KeyResponse, Rejection> {
         if !read.has_primary() && read.requirements.options.needs_primary() {
-            // A fallback without a hint knows nothing about the key. A hint may have only a part of
-            // the value, so no script or transaction may build on it.
+            // A fallback without a hint knows nothing about the key, and a hint may hold only part
+            // of the value, so scripts and transactions must not rely on it.
             let has_value = read.target.policy.rules().has_value(record, now_ms);
             if !has_value.map_err(corrupt)? || read.requirements.options.before_write {
-                return Err(cx.no_primary(&read.target));
+                return Err(cx.no_primary_rejection(&read.target));
             }
         }
         let options = &read.requirements.options;
@@ -88,7 +87,7 @@ impl Coordinator {
         self.response_to_get(cx, &read.target, &read.purpose, options, record, now_ms)
     }
 
-    /// The value in a record, or the replies to the commands of a get.
+    /// Builds a get's response from a record: its value, or the replies to the get's commands.
     pub(crate) fn response_to_get(
         &self,
         cx: &NodeContext,
@@ -100,31 +99,33 @@ impl Coordinator {
     ) -> Result<KeyResponse, Rejection> {
         let bytes_max = options.response_bytes_max;
         if let ReadPurpose::Commands(commands) = purpose {
-            let (rules, limits) = (target.policy.rules(), &cx.config.limits);
-            let replies = rules.run_reads(record, commands, now_ms, limits.value_bytes_max);
-            let replies = replies.map_err(corrupt)?;
+            let rules = target.policy.rules();
+            let limits = &cx.config.limits;
+            let replies = rules
+                .run_reads(record, commands, now_ms, limits.value_bytes_max)
+                .map_err(corrupt)?;
             check_response_bytes(replies.iter().map(Reply::size).sum(), bytes_max)?;
             return Ok(KeyResponse::Replies(Reply::encode(&replies)));
         }
-        let shown = self.show(cx, target, options, record, now_ms)?;
-        if let KeyResponse::Found(content) = &shown {
+        let response = self.visible_state(cx, target, options, record, now_ms)?;
+        if let KeyResponse::Found(content) = &response {
             check_response_bytes(content.bytes(), bytes_max)?;
         }
-        Ok(shown)
+        Ok(response)
     }
 
-    /// The response to a successful write. `shows_values` says whether it shows the values that the
-    /// keys have now.
+    /// Builds the response to a successful write. If `include_values` is true, it includes the
+    /// keys' current values.
     pub(crate) fn response_to_write(
         &self,
         cx: &NodeContext,
         write: &WriteState,
-        shows_values: bool,
+        include_values: bool,
     ) -> Response {
         if let Some(outcome) = &write.lock_outcome {
             return Response::Lock((**outcome).clone());
         }
-        // The record of this node may have values that the session has seen removed.
+        // The local record may contain values that the session knows to be removed.
         let is_ambiguous = |session: &Session| {
             let mut records = write
                 .keys
@@ -132,23 +133,26 @@ impl Coordinator {
                 .flat_map(|key| key.applied.as_ref()?.record.as_ref());
             records.any(|record| session.is_ambiguous_about(|| tracked_dots(record)))
         };
-        let shows_values = shows_values
+        let include_values = include_values
             && !write
                 .requirements
                 .session
                 .as_deref()
                 .is_some_and(is_ambiguous);
-        let keys = write.keys.iter();
-        let responses = keys.map(|key| self.response_to_key(cx, write, key, shows_values));
-        let keys = responses.collect();
+        let keys = write
+            .keys
+            .iter()
+            .map(|key| self.response_to_key(cx, write, key, include_values))
+            .collect();
         let response = match write.fencing_token {
             Some(token) => Response::FencedKeys { keys, token },
             None => Response::Keys(keys),
         };
-        // Only a write of one key can be part of a session.
-        let (Some(session), key) = (&write.requirements.session, &write.keys[0]) else {
+        let Some(session) = &write.requirements.session else {
             return response;
         };
+        // Only single-key writes can be part of a session.
+        let key = &write.keys[0];
         // The session has now seen the write's change and the returned values.
         let applied = key.applied.as_ref().expect("the write was applied");
         let change = Record::decode(&applied.delta).expect("a change that was just encoded");
@@ -166,13 +170,12 @@ impl Coordinator {
             let fallbacks = write.fallbacks.nodes();
             session_after.note_hints_on(fallbacks.filter(|node| write.has_acknowledged(*node)));
         }
-        session_after = session_after.learned(rules, &change);
-        if let Some(record) = applied
-            .record
-            .as_ref()
-            .filter(|_| shows_values && !key.is_delete)
+        session_after = session_after.after_observing(rules, &change);
+        if include_values
+            && !key.is_delete
+            && let Some(record) = &applied.record
         {
-            session_after = session_after.learned(rules, &session.without_removed(record));
+            session_after = session_after.after_observing(rules, &session.without_removed(record));
         }
         self.wrap_in_session(
             cx,
@@ -188,20 +191,23 @@ impl Coordinator {
         cx: &NodeContext,
         write: &WriteState,
         key: &KeyState,
-        shows_values: bool,
+        include_values: bool,
     ) -> KeyResponse {
         let applied = key.applied.as_ref().expect("the write was applied");
-        if !applied.replies.is_empty() && !key.is_delete && !key.is_expire && !shows_values {
+        if !applied.replies.is_empty() && !key.is_delete && !key.is_expire && !include_values {
             return KeyResponse::Replies(applied.replies.clone());
         }
         let written = || KeyResponse::Written {
             context: if applied.stored.is_empty() {
                 Bytes::new()
             } else {
-                self.seal(cx, &key.target, &applied.stored)
+                self.seal_context(cx, &key.target, &applied.stored)
             },
         };
-        let Some(record) = applied.record.as_ref().filter(|_| !key.is_delete) else {
+        if key.is_delete {
+            return written();
+        }
+        let Some(record) = &applied.record else {
             return written();
         };
         let record = match &write.requirements.session {
@@ -210,17 +216,18 @@ impl Coordinator {
         };
         // Return the written value, even if it has expired since.
         let options = &write.requirements.options;
-        match self.show(cx, &key.target, options, &record, write.written_ms) {
-            Ok(shown) if shows_values || shown == KeyResponse::Absent => shown,
-            // If the values cannot be shown, still confirm the write, because it is stored. After a
-            // rejection, a forwarding node would repeat the write elsewhere.
+        match self.visible_state(cx, &key.target, options, &record, write.written_ms) {
+            Ok(response) if include_values || response == KeyResponse::Absent => response,
+            // The write is stored, so confirm it even if its values cannot be returned. A rejection
+            // would make a forwarding node repeat the write elsewhere.
             _ => written(),
         }
     }
 
     /// Encodes and authenticates a context for clients.
-    fn seal(&self, cx: &NodeContext, target: &KeyTarget, context: &CausalContext) -> Bytes {
-        let (bucket, key) = (target.id.0, target.key.as_bytes());
+    fn seal_context(&self, cx: &NodeContext, target: &KeyTarget, context: &CausalContext) -> Bytes {
+        let bucket = target.id.0;
+        let key = target.key.as_bytes();
         cx.config.secret.seal(bucket, key, &context.encode())
     }
 }

@@ -63,7 +63,7 @@ impl Coordinator {
             request,
         } = *waiting;
         if matches!(stage, Stage::Forwarding | Stage::Reservation) {
-            // Hedges and escalations count from here, because no replica has caused this wait.
+            // Restart the hedge and escalation timeouts, because no replica caused this wait.
             request_cx.began = cx.now;
         }
         let reply_to = request_cx.reply_to;
@@ -82,7 +82,7 @@ impl Coordinator {
         passed: Stage,
     ) -> Result<(), Rejection> {
         let Some((bucket, key)) = request.target() else {
-            return self.serve(cx, request_cx, request);
+            return self.start_keyless_request(cx, request_cx, request);
         };
         let target = cx.target(bucket, key);
         target.policy.placement.check_readable(bucket)?;
@@ -107,8 +107,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts a request that names no key.
-    fn serve(
+    /// Starts a request that does not target a key.
+    fn start_keyless_request(
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
@@ -116,14 +116,15 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         cx.check(match &request {
             Request::List(list) => permission_to_coordinate(cx.buckets.resolve(&list.bucket).0),
-            // The plan of a forced change names the buckets that it loses.
+            // Planning a forced layout change needs the bucket list, to report which buckets would
+            // be lost.
             Request::Buckets => Permission::Administer,
             _ => Permission::Coordinate,
         })?;
         match request {
             Request::Bucket(request) => self.on_bucket_request(cx, request_cx, request),
             Request::Buckets => {
-                let buckets = Response::Buckets(cx.buckets.in_use(&cx.layouts));
+                let buckets = Response::Buckets(cx.buckets.describe_buckets_in_use(&cx.layouts));
                 cx.respond(request_cx.reply_to, buckets);
                 Ok(())
             }

@@ -21,7 +21,7 @@ use quorate_ring::NodeId;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::replica::session::{Session, bad};
+use crate::replica::session::{Session, invalid_session_rejection};
 
 impl Coordinator {
     /// Decodes the session history of this key.
@@ -38,7 +38,7 @@ impl Coordinator {
         let mut session = Session::default();
         for sealed in tokens {
             let mut reader = Reader::new(sealed);
-            let generation = reader.varint().map_err(bad)?;
+            let generation = reader.varint().map_err(invalid_session_rejection)?;
             let sealed = &sealed[sealed.len() - reader.remaining()..];
             // Authenticate the token first, so that arbitrary bytes do not count as a generation.
             let generation = u32::try_from(generation)
@@ -54,29 +54,34 @@ impl Coordinator {
                 Ordering::Less => continue,
                 Ordering::Equal => {}
                 Ordering::Greater => {
-                    let others = cx.peers.iter().filter(|(_, peer)| peer.up);
-                    let others: Vec<NodeId> = others.map(|(node, _)| *node).collect();
+                    let others: Vec<NodeId> = cx
+                        .peers
+                        .iter()
+                        .filter(|(_, peer)| peer.up)
+                        .map(|(node, _)| *node)
+                        .collect();
                     for other in others {
                         cx.request_bucket_table(other);
                     }
                     return Err(Rejection::SessionNotSatisfied);
                 }
             }
-            session.join(Session::decode(body).map_err(bad)?);
+            session.join(Session::decode(body).map_err(invalid_session_rejection)?);
         }
         Ok(session)
     }
 
-    /// Attaches the updated session history to a response. `options` are the request's.
+    /// Attaches the updated session history to a response, truncated if it exceeds the size limit
+    /// in `options`.
     pub(crate) fn wrap_in_session(
         &self,
         cx: &NodeContext,
         target: &KeyTarget,
         options: &Options,
         session: &Session,
-        given: &Response,
+        response: &Response,
     ) -> Response {
-        let token_of = |session: &Session| {
+        let encode_token = |session: &Session| {
             let secret = &cx.config.secret;
             let sealed = secret.seal(target.id.0, target.key.as_bytes(), &session.encode());
             let mut token = BytesMut::with_capacity(5 + sealed.len());
@@ -84,13 +89,13 @@ impl Coordinator {
             token.put_slice(&sealed);
             token.freeze()
         };
-        let mut token = token_of(session);
+        let mut token = encode_token(session);
         if options
             .session_bytes_max
             .is_some_and(|max| token.len() > max as usize)
         {
-            token = token_of(&session.truncated());
+            token = encode_token(&session.truncated());
         }
-        Response::InSession(SessionResponse::new(given, token))
+        Response::InSession(SessionResponse::new(response, token))
     }
 }

@@ -12,10 +12,12 @@ use crate::time::Time;
 impl Coordinator {
     /// Removes the next timer and returns it, if it is due.
     pub(crate) fn next_timer(&mut self, cx: &mut NodeContext) -> Option<(RequestId, Timer)> {
-        let due = self.timers.first().filter(|(at, ..)| *at <= cx.now);
-        due.is_some()
-            .then(|| self.timers.pop_first())?
-            .map(|(_, id, timer)| (id, timer))
+        let &(due_at, id, timer) = self.timers.first()?;
+        if due_at > cx.now {
+            return None;
+        }
+        self.timers.pop_first();
+        Some((id, timer))
     }
 
     /// Handles a timer that has fired.
@@ -57,7 +59,7 @@ impl Coordinator {
             RequestKind::Waiting(_) => WaitingRequest::timeout(),
             RequestKind::Status(_) => return self.finish_status(cx, id),
             RequestKind::Repair(_) => return self.finish_repair(cx, id),
-            // Its reads have the same deadline, and report which replicas did not reply.
+            // The pre-reads have the same deadline, and report which replicas did not reply.
             RequestKind::PreRead(_) => return,
             // `membership` responds to this request.
             RequestKind::Apply => return,
@@ -72,7 +74,8 @@ impl Coordinator {
                 self.timers.remove(&(at, id, timer));
             }
         };
-        let (request_cx, kind) = (&state.request_cx, &state.kind);
+        let request_cx = &state.request_cx;
+        let kind = &state.kind;
         let escalation = |delay| (request_cx.began.after(delay), Timer::Escalation);
         cancel(Some((request_cx.deadline, Timer::Deadline)));
         cancel(kind.reconnect_deadline().map(|at| (at, Timer::Reconnect)));

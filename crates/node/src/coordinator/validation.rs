@@ -54,9 +54,9 @@ impl Coordinator {
         header: &Header,
         request: &Request,
     ) -> Result<Duration, Rejection> {
-        // A client that knows no layout yet sends version 0. All other clients have chosen this
-        // node by a layout, which must still be live. The version in a forwarded request does not
-        // matter, because this node checks itself whether it is a replica.
+        // A client without a layout sends version 0. Any other client chose this node from a
+        // layout, which must still be live. The version of a forwarded request is irrelevant,
+        // because routing checks whether this node is a replica.
         let is_known = header.layout_version == 0 || cx.layouts.is_live(header.layout_version);
         if !is_known && !header.forwarded {
             return Err(Rejection::LayoutMismatch {
@@ -66,16 +66,16 @@ impl Coordinator {
         let limits = &cx.config.limits;
         match request {
             Request::Write(write) => {
-                self::write(write, limits)?;
+                check_write(write, limits)?;
                 check_lock_request(header, write)?;
             }
             Request::Get(get) => {
-                names(&get.bucket, &get.key)?;
-                size(request.bytes(), limits)?;
+                check_names(&get.bucket, &get.key)?;
+                check_size(request.bytes(), limits)?;
             }
             _ => {}
         }
-        reserved(header, request)?;
+        check_reserved_buckets(header, request)?;
         let timeout = timeout(header, limits)?;
         let is_system_read = !request.is_write() && request.buckets().any(is_system_bucket);
         let is_overloaded = if is_system_read {
@@ -119,8 +119,8 @@ impl Coordinator {
         has_replies && self.bytes_in_flight > cx.config.limits.requests_bytes_max
     }
 
-    /// Counts the memory for the replies of a write, which wait for its quorum.
-    pub(crate) fn count_replies(&mut self, id: RequestId, written: &[WriteResult]) {
+    /// Adds a write's replies to the memory accounting while the write waits for its quorum.
+    pub(crate) fn account_reply_bytes(&mut self, id: RequestId, written: &[WriteResult]) {
         let bytes: usize = written.iter().map(|key| key.replies.len()).sum();
         if let Some(write) = self.write_state_mut(id) {
             write.bytes += bytes;
@@ -129,13 +129,12 @@ impl Coordinator {
     }
 }
 
-/// Whether this is a system bucket.
 fn is_system_bucket(bucket: &str) -> bool {
     SupersededGenerations::bucket_of(bucket).starts_with(RESERVED_PREFIX)
 }
 
 /// Checks the name of a bucket.
-pub(crate) fn bucket_name(bucket: &str) -> Result<(), Rejection> {
+pub(crate) fn check_bucket_name(bucket: &str) -> Result<(), Rejection> {
     let bucket = SupersededGenerations::bucket_of(bucket);
     if bucket.is_empty() {
         return Err(Rejection::Malformed("bucket name is empty".to_owned()));
@@ -151,7 +150,7 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<(), Rejection> {
 
 /// Rejects a request for a system bucket, unless it comes from a `quorate cluster` command. A
 /// superseded generation can only be shown, listed and dropped.
-pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejection> {
+pub(crate) fn check_reserved_buckets(header: &Header, request: &Request) -> Result<(), Rejection> {
     if let Some(name) = request
         .buckets()
         .find(|b| SupersededGenerations::parse_name(b).is_some())
@@ -182,8 +181,8 @@ pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Rejecti
 }
 
 /// Checks the names of a bucket and a key.
-pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Rejection> {
-    bucket_name(bucket)?;
+pub(crate) fn check_names(bucket: &str, key: &str) -> Result<(), Rejection> {
+    check_bucket_name(bucket)?;
     if key.is_empty() {
         return Err(Rejection::Malformed(
             "key is empty: must be 1 to 1,024 bytes".to_owned(),
@@ -199,20 +198,20 @@ pub(crate) fn names(bucket: &str, key: &str) -> Result<(), Rejection> {
 }
 
 /// Checks the parameters of a listing.
-pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
-    bucket_name(&list.bucket)?;
+pub(crate) fn check_list(list: &ListRequest) -> Result<(), Rejection> {
+    check_bucket_name(&list.bucket)?;
     if list.limit == 0 || list.limit > LIST_KEYS_MAX {
         return Err(Rejection::InvalidArgument(format!(
             "invalid limit {}: must be from 1 to {LIST_KEYS_MAX}",
             list.limit
         )));
     }
-    let given = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+    let length_of = |text: &Option<String>| text.as_ref().map_or(0, String::len);
     for (name, bytes) in [
         ("prefix", list.prefix.len()),
-        ("start", given(&list.start)),
-        ("end", given(&list.end)),
-        ("after", given(&list.after)),
+        ("start", length_of(&list.start)),
+        ("end", length_of(&list.end)),
+        ("after", length_of(&list.after)),
     ] {
         if bytes > KEY_BYTES_MAX {
             return Err(Rejection::InvalidArgument(format!(
@@ -223,10 +222,10 @@ pub(crate) fn list(list: &ListRequest) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the names, the number and the size of what a write stores.
-pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
+/// Checks a write's names, key count and value sizes.
+pub(crate) fn check_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     if write.options.allow_oversized {
-        return oversized_write(write, limits);
+        return check_oversized_write(write, limits);
     }
     let count = write.keys.len();
     if !(1..=WRITE_KEYS_MAX).contains(&count) {
@@ -235,8 +234,8 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
         )));
     }
     for key in &write.keys {
-        names(&key.bucket, &key.key)?;
-        action(&key.action, limits).map_err(|rejection| match count {
+        check_names(&key.bucket, &key.key)?;
+        check_action(&key.action, limits).map_err(|rejection| match count {
             1 => rejection,
             _ => rejection.of_key(&key.bucket, &key.key),
         })?;
@@ -252,7 +251,7 @@ pub(crate) fn write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
 }
 
 /// Checks a write with `allow_oversized`. Its values may fill the whole request.
-fn oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
+fn check_oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
     let key = match &write.keys[..] {
         [key] if may_be_oversized(&key.action) => key,
         _ => {
@@ -260,15 +259,15 @@ fn oversized_write(write: &Write, limits: &Limits) -> Result<(), Rejection> {
             return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
     };
-    names(&key.bucket, &key.key)?;
+    check_names(&key.bucket, &key.key)?;
     let bytes_max = request_bytes_max(limits.value_bytes_max);
     let limits = Limits {
         value_bytes_max: bytes_max,
         siblings_bytes_max: bytes_max,
         ..limits.clone()
     };
-    size(write.bytes(), &limits)?;
-    action(&key.action, &limits)
+    check_size(write.bytes(), &limits)?;
+    check_action(&key.action, &limits)
 }
 
 fn may_be_oversized(action: &Action) -> bool {
@@ -298,12 +297,12 @@ fn check_lock_request(header: &Header, write: &Write) -> Result<(), Rejection> {
     if is_plain && write.keys.len() == 1 && write.options == Options::default() {
         return Ok(());
     }
-    let why = "invalid lock request: additional keys, options, causal contexts, conditions and \
+    let reason = "invalid lock request: additional keys, options, causal contexts, conditions and \
          sessions are not supported";
-    Err(Rejection::Malformed(why.to_owned()))
+    Err(Rejection::Malformed(reason.to_owned()))
 }
 
-fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
+fn check_action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
     match action {
         Action::Put(values) => {
             if !(1..=PUT_VALUES_MAX).contains(&values.len()) {
@@ -314,10 +313,11 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
             }
             values
                 .iter()
-                .try_for_each(|new| value(&new.value, limits))?;
+                .try_for_each(|new| check_value(&new.value, limits))?;
             // Leave room in the record for concurrent writes, because the whole record must fit
             // into one message.
-            let (size, limit) = (action.bytes(), limits.siblings_bytes_max);
+            let size = action.bytes();
+            let limit = limits.siblings_bytes_max;
             if values.len() > 1 && size > limit {
                 Err(Rejection::SiblingsTooLarge {
                     size: size as u64,
@@ -327,10 +327,10 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
                 Ok(())
             }
         }
-        // The encoding of a restored Redis value is larger than the value, so the replica checks
-        // the value itself, and only the frame of the request limits the encoding.
+        // A restored Redis value is larger when encoded, so the replica checks the decoded size.
+        // Only the request frame limits the encoded size.
         Action::Change(change) => {
-            size(action.bytes(), limits).or_else(|rejection| match &change.operations[..] {
+            check_size(action.bytes(), limits).or_else(|rejection| match &change.operations[..] {
                 [only] if Operation::is_restore(only) => Ok(()),
                 _ => Err(rejection),
             })
@@ -341,7 +341,7 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Rejection> {
 }
 
 /// Checks the size of a value, or of the operations on one.
-pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Rejection> {
+pub(crate) fn check_size(bytes: usize, limits: &Limits) -> Result<(), Rejection> {
     if bytes > limits.value_bytes_max {
         Err(Rejection::TooLarge {
             size: bytes as u64,
@@ -352,8 +352,8 @@ pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Rejection> {
     }
 }
 
-fn value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
-    size(value.data.len(), limits)?;
+fn check_value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
+    check_size(value.data.len(), limits)?;
     // The number of pairs is limited too, because even an empty pair takes memory and time.
     if value.meta.len() > META_PAIRS_MAX {
         return Err(Rejection::InvalidArgument(format!(
@@ -362,21 +362,21 @@ fn value(value: &Value, limits: &Limits) -> Result<(), Rejection> {
         )));
     }
     if value.meta.iter().any(|(name, _)| name.is_empty()) {
-        let why = "metadata name is empty";
-        return Err(Rejection::Malformed(why.to_owned()));
+        let reason = "metadata name is empty";
+        return Err(Rejection::Malformed(reason.to_owned()));
     }
-    let meta: usize = value.meta.iter().map(|(k, v)| k.len() + v.len()).sum();
-    let meta = meta + value.content_type.as_ref().map_or(0, String::len);
-    if meta > limits.meta_bytes_max {
+    let pair_bytes: usize = value.meta.iter().map(|(k, v)| k.len() + v.len()).sum();
+    let meta_bytes = pair_bytes + value.content_type.as_ref().map_or(0, String::len);
+    if meta_bytes > limits.meta_bytes_max {
         return Err(Rejection::TooLarge {
-            size: meta as u64,
+            size: meta_bytes as u64,
             limit: limits.meta_bytes_max as u64,
         });
     }
     Ok(())
 }
 
-/// The timeout of a request.
+/// Returns the timeout requested in the header, or the default. Rejects one above the limit.
 pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Rejection> {
     match header.timeout_ms {
         0 => Ok(limits.timeout),

@@ -1,7 +1,7 @@
 //! The stages of a validated request before its coordination starts.
 //!
-//! *Invariant:* a waiting request has had no effect. It counts against the limits of the node, and
-//! ends with its deadline or its client. The queue of each stage holds only its id.
+//! *Invariant:* a waiting request has had no effect. It counts against the node's limits, and ends
+//! when it times out or its client disconnects. Each stage's queue holds only the request id.
 
 use quorate_protocol::{Header, OwnershipId, QuorumTimeout, Request, RequestId, Response};
 
@@ -33,7 +33,7 @@ pub(crate) struct WaitingRequest {
 }
 
 impl WaitingRequest {
-    /// The response if the request still waits at its deadline.
+    /// Builds the response for a request that times out while waiting.
     pub(crate) fn timeout() -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: 1,

@@ -1,14 +1,13 @@
 //! Deletes the data of expired Redis values while a replica is unreachable (rule R16).
 //!
-//! [Garbage collection](super::tombstone_gc) needs all primaries, and a node can be away for days.
-//! A cache would fill the disks of the others in that time. So each replica visits the expired
-//! values that wait, in passes, and asks all replicas that it reaches to confirm them. These must
-//! be a majority in each region. One replica must not decide alone, because it may have missed an
-//! `EXPIRE`. Then the replica deletes its own copy of the data, and keeps the dots and expiry
-//! times.
+//! [Garbage collection](super::tombstone_gc) needs all primaries, but a node can be down for days,
+//! during which a cache workload would fill the other nodes' disks. Each replica therefore scans
+//! its uncollected expired values in passes, and has all reachable replicas confirm them. These
+//! must be a majority in each region, because a single replica may have missed an `EXPIRE`. The
+//! replica then deletes its own copy of the data, and keeps the dots and expiry times.
 //!
-//! *Invariant:* this loses no extension that a majority of a region has acknowledged. An extension
-//! that only unreachable replicas know comes back with their data.
+//! *Invariant:* no TTL extension that a majority of a region has acknowledged is lost. An extension
+//! that only unreachable replicas know is restored together with their data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,27 +28,26 @@ use crate::replica::prefetch::Prefetch;
 use crate::replica::rows::prefetch;
 use crate::time::Time;
 
-/// The share of the disk that a visit of one key counts for, in bytes, besides its value. It is
-/// large, because each pass visits the same keys again until the replica is back.
+/// The rate limit cost of visiting one key, in bytes, in addition to its value. It is high because
+/// every pass revisits the same keys until the replica returns.
 const KEY_BYTES: u64 = 2_560;
 
-/// The state of the passes. There is one round at a time.
+/// The worker that deletes expired data. It runs one confirmation round at a time.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiredDataGc {
     /// When the next round begins.
     due: Time,
-    /// The vnode that is visited, and the row at which its next round begins. `None` between two
-    /// passes.
+    /// The vnode being scanned, and the row at which its next round begins. `None` between passes.
     position: Option<(VnodeId, Option<Vec<u8>>)>,
     round: Option<ConfirmationRound>,
-    /// The bytes of the expired values that this pass has left in the vnode so far.
+    /// The bytes of expired values that this pass has left undeleted in the current vnode.
     left_bytes: u64,
-    /// The same for each vnode that a pass has finished.
+    /// The final `left_bytes` of each vnode that a pass has finished.
     left: BTreeMap<VnodeId, u64>,
     prefetch: Prefetch,
 }
 
-/// The expired values that replicas are confirming.
+/// A batch of expired values that is awaiting confirmation from the replicas.
 #[derive(Debug)]
 struct ConfirmationRound {
     vnode: VnodeId,
@@ -71,13 +69,14 @@ impl Worker for ExpiredDataGc {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
-        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)];
-        if !self.prefetch.may_run(&cx.replica, (), wanted) {
+        if !self.prefetch.may_run(&cx.replica, (), || {
+            vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)]
+        }) {
             return;
         }
         let buckets = &cx.buckets;
         let confirms_expiry = |bucket| buckets.rules_of(bucket).properties().confirms_expiry;
-        let Ok(waiting) = cx.replica.waiting_values(vnode, from, confirms_expiry) else {
+        let Ok(batch) = cx.replica.scan_expired_values(vnode, from, confirms_expiry) else {
             return self.next_vnode(cx, Some(vnode));
         };
         let ExpiredValueBatch {
@@ -85,11 +84,13 @@ impl Worker for ExpiredDataGc {
             bytes,
             visited,
             next,
-        } = waiting;
+        } = batch;
         self.left_bytes += bytes;
         self.due = cx.charge_bytes(WorkClass::Expiry, bytes + visited * KEY_BYTES);
-        let awaited = confirmers(cx, vnode).filter(|_| !large.is_empty());
-        let Some(awaited) = awaited else {
+        if large.is_empty() {
+            return self.advance(cx, vnode, next);
+        }
+        let Some(awaited) = reachable_majority(cx, vnode) else {
             return self.advance(cx, vnode, next);
         };
         for node in &awaited {
@@ -112,18 +113,23 @@ impl ExpiredDataGc {
         self.prefetch.is_done()
     }
 
-    /// How many bytes of expired values wait for unreachable replicas, and these replicas.
-    pub(crate) fn waiting(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
-        let (mut all, mut nodes) = (0, BTreeSet::new());
+    /// Returns the bytes of expired values whose collection is blocked, and the unreachable
+    /// replicas that block it.
+    pub(crate) fn blocked_backlog(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
+        let mut total_bytes = 0;
+        let mut nodes = BTreeSet::new();
         for (vnode, bytes) in self.left.iter().filter(|(_, bytes)| **bytes > 0) {
-            let absent = absent(cx, *vnode);
-            all += if absent.is_empty() { 0 } else { *bytes };
-            nodes.extend(absent);
+            let unreachable = unreachable_replicas(cx, *vnode);
+            if !unreachable.is_empty() {
+                total_bytes += *bytes;
+            }
+            nodes.extend(unreachable);
         }
-        (all, nodes)
+        (total_bytes, nodes)
     }
 
-    /// Handles the reply of a replica. `reply` is `None` if it rejected or was lost.
+    /// Handles a replica's reply, which is `None` if the request was rejected or the replica became
+    /// unreachable.
     pub(crate) fn on_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -133,16 +139,18 @@ impl ExpiredDataGc {
         let Some(mut round) = self.round.take() else {
             return;
         };
-        let sets = match reply {
-            Some(MaintenanceReply::TombstonesConfirmed(sets)) if sets.len() == round.keys.len() => {
-                sets
+        let dot_sets = match reply {
+            Some(MaintenanceReply::TombstonesConfirmed(dot_sets))
+                if dot_sets.len() == round.keys.len() =>
+            {
+                dot_sets
             }
             _ => {
                 cx.forget_requests(&RequestPurpose::ExpiredData);
                 return self.advance(cx, round.vnode, round.next);
             }
         };
-        for ((entry, _), confirmed) in round.keys.iter_mut().zip(sets) {
+        for ((entry, _), confirmed) in round.keys.iter_mut().zip(dot_sets) {
             // A value is confirmed as a whole, or not at all.
             if confirmed != entry.dots {
                 entry.dots = Bytes::new();
@@ -156,10 +164,10 @@ impl ExpiredDataGc {
         for (entry, bytes) in round.keys {
             if let Ok(dots) = DotSet::decode(&entry.dots)
                 && cx.is_replica(round.vnode)
-                && cx.may_touch(entry.bucket, round.vnode.keyspace)
-                && let Some(left) = cx.replica.delete_data(round.vnode, &entry, &dots)
+                && cx.is_accessible(entry.bucket, round.vnode.keyspace)
+                && let Some(remaining) = cx.replica.delete_expired_data(round.vnode, &entry, &dots)
             {
-                self.left_bytes -= bytes.saturating_sub(left);
+                self.left_bytes -= bytes.saturating_sub(remaining);
                 cx.emit(Event::ExpiredDataDeleted);
             }
         }
@@ -168,7 +176,7 @@ impl ExpiredDataGc {
 
     /// Continues a pass after a round. If `next` is `None`, the vnode is finished.
     fn advance(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
-        if next.is_some() && !absent(cx, vnode).is_empty() {
+        if next.is_some() && !unreachable_replicas(cx, vnode).is_empty() {
             self.position = Some((vnode, next));
             return;
         }
@@ -176,50 +184,62 @@ impl ExpiredDataGc {
         self.next_vnode(cx, Some(vnode));
     }
 
-    /// Goes to the next vnode whose garbage collection waits for a replica. If there is none, the
-    /// pass is over.
+    /// Advances to the next vnode whose garbage collection is blocked by an unreachable replica, or
+    /// ends the pass if there is none.
     fn next_vnode(&mut self, cx: &NodeContext, after: Option<VnodeId>) {
-        let waits = |vnode: &VnodeId| cx.is_replica(*vnode) && !absent(cx, *vnode).is_empty();
-        let vnodes = cx.replica.vnodes_with_tombstones().iter().copied();
-        let is_needed = cx.buckets.confirming_expiry().next().is_some();
-        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && is_needed);
-        self.position = rest.find(waits).map(|vnode| (vnode, None));
+        let is_blocked =
+            |vnode: &VnodeId| cx.is_replica(*vnode) && !unreachable_replicas(cx, *vnode).is_empty();
+        let is_needed = cx.buckets.buckets_confirming_expiry().next().is_some();
+        self.position = cx
+            .replica
+            .vnodes_with_tombstones()
+            .iter()
+            .copied()
+            .find(|vnode| is_needed && Some(*vnode) > after && is_blocked(vnode))
+            .map(|vnode| (vnode, None));
         self.left_bytes = 0;
         if self.position.is_none() {
-            self.left.retain(|vnode, _| waits(vnode));
+            self.left.retain(|vnode, _| is_blocked(vnode));
             self.due = cx.now.after(cx.config.limits.tombstone_gc_interval);
         }
     }
 }
 
-/// The replicas of a vnode in each live layout.
-fn replicas(cx: &NodeContext, vnode: VnodeId) -> impl Iterator<Item = &[ReplicaNode]> {
-    let placement = cx.buckets.placement(vnode.keyspace).into_iter();
-    placement.flat_map(move |placement| placement.writers(vnode.partition))
+fn replicas_by_layout(cx: &NodeContext, vnode: VnodeId) -> impl Iterator<Item = &[ReplicaNode]> {
+    cx.buckets
+        .placement(vnode.keyspace)
+        .into_iter()
+        .flat_map(move |placement| placement.writers(vnode.partition))
 }
 
-fn is_present(cx: &NodeContext, replica: &ReplicaNode) -> bool {
+fn is_reachable(cx: &NodeContext, replica: &ReplicaNode) -> bool {
     !replica.is_dead && cx.is_up(replica.node)
 }
 
-/// The replicas for which the garbage collection of a vnode waits.
-fn absent(cx: &NodeContext, vnode: VnodeId) -> Vec<NodeId> {
-    let all = replicas(cx, vnode).flatten();
-    let absent = all.filter(|replica| !is_present(cx, replica));
-    absent.map(|replica| replica.node).collect()
+/// Returns the replicas that block the garbage collection of a vnode.
+fn unreachable_replicas(cx: &NodeContext, vnode: VnodeId) -> Vec<NodeId> {
+    replicas_by_layout(cx, vnode)
+        .flatten()
+        .filter(|replica| !is_reachable(cx, replica))
+        .map(|replica| replica.node)
+        .collect()
 }
 
-/// The reachable replicas of a vnode, including this node. `None` unless they are a majority in
-/// each region of each live layout.
-fn confirmers(cx: &NodeContext, vnode: VnodeId) -> Option<BTreeSet<NodeId>> {
+/// Returns a vnode's reachable replicas, including this node, or `None` unless they are a majority
+/// in each region of each live layout.
+fn reachable_majority(cx: &NodeContext, vnode: VnodeId) -> Option<BTreeSet<NodeId>> {
     let mut nodes = BTreeSet::new();
-    for of_layout in replicas(cx, vnode) {
-        // For each region: how many more replicas are present than absent.
+    for replicas in replicas_by_layout(cx, vnode) {
+        // Per region, the number of reachable replicas minus the unreachable ones.
         let mut margins: BTreeMap<u16, i32> = BTreeMap::new();
-        for replica in of_layout {
-            let is_present = is_present(cx, replica);
-            *margins.entry(replica.region).or_default() += if is_present { 1 } else { -1 };
-            nodes.extend(is_present.then_some(replica.node));
+        for replica in replicas {
+            let margin = margins.entry(replica.region).or_default();
+            if is_reachable(cx, replica) {
+                *margin += 1;
+                nodes.insert(replica.node);
+            } else {
+                *margin -= 1;
+            }
         }
         if margins.values().any(|margin| *margin <= 0) {
             return None;

@@ -2,10 +2,10 @@
 //! more: timed-out removals of values that had not arrived, old idempotency records, and writes
 //! that lost by last-writer-wins.
 //!
-//! The first primary of a key finds such items during a scrub, or after tombstone garbage
-//! collection. It asks all other primaries for their records. If all of them hold exactly what it
-//! holds, it sends the removal to all. If not, anti-entropy makes them equal, and the next scrub
-//! finds the same items.
+//! A key's first primary finds such items during a scrub, or after tombstone garbage collection,
+//! and requests the record from all other primaries. If all records match its own, it broadcasts
+//! the removal. Otherwise anti-entropy reconciles them, and the next scrub finds the same items
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,46 +24,46 @@ use crate::context::scheduler::Worker;
 use crate::replica::{OwnedKey, decode};
 use crate::time::Time;
 
-/// The maximum number of keys that wait for pruning. Keys beyond it are found again later.
+/// The maximum number of keys queued for pruning. Any excess keys are found again later.
 const FOUND_MAX: usize = 1024;
-/// The maximum number of keys about which other primaries are asked at the same time.
+/// The maximum number of keys with requests in flight to other primaries.
 const IN_FLIGHT_MAX: usize = 4;
 
-/// The state of pruning.
+/// The worker that prunes CRDT metadata.
 #[derive(Debug, Default)]
 pub(crate) struct Pruner {
     found: BTreeSet<OwnedKey>,
-    /// For each key that is being pruned: the digest of the values that all replicas must have, and
-    /// the nodes whose responses are awaited.
+    /// Per key being pruned, the value digest that all replicas must match, and the nodes that have
+    /// yet to respond.
     in_flight: BTreeMap<OwnedKey, (Digest, BTreeSet<NodeId>)>,
 }
 
 impl Worker for Pruner {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        let may = !self.found.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX;
-        may.then(Time::default)
+        let has_work = !self.found.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX;
+        has_work.then(Time::default)
     }
 
-    /// Asks the other primaries about the next keys.
+    /// Requests the next queued keys from the other primaries.
     fn step(&mut self, cx: &mut NodeContext) {
         while self.in_flight.len() < IN_FLIGHT_MAX {
-            let Some(at) = self.found.pop_first() else {
+            let Some(owned_key) = self.found.pop_first() else {
                 return;
             };
-            let (vnode, bucket, key) = &at;
+            let (vnode, bucket, key) = &owned_key;
             let primaries = cx.primaries(*vnode);
             if !cx.is_replica(*vnode)
                 || !primaries.iter().all(|n| cx.is_up(*n))
-                || cx.has_dead(*vnode)
+                || cx.has_dead_replica(*vnode)
             {
                 continue;
             }
             let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
                 continue;
             };
-            // Ask about the first dot. The vote on it also says whether the other replica has lost
+            // Query the first dot. Its status also reveals whether the other replica has lost
             // state.
-            let Some(first) = record.live().first().map(|s| s.range.dot) else {
+            let Some(first) = record.live().first().map(|value| value.range.dot) else {
                 continue;
             };
             let others: BTreeSet<NodeId> = primaries
@@ -71,9 +71,9 @@ impl Worker for Pruner {
                 .filter(|n| *n != cx.config.me)
                 .collect();
             self.in_flight
-                .insert(at.clone(), (record.digest(), others.clone()));
+                .insert(owned_key.clone(), (record.digest(), others.clone()));
             if others.is_empty() {
-                self.prune(cx, &at);
+                self.prune(cx, &owned_key);
             }
             for node in others {
                 let request = MaintenanceRequest::DotStatuses(DotStatusRequest {
@@ -82,15 +82,15 @@ impl Worker for Pruner {
                     key: key.clone(),
                     dots: vec![(first.actor.0, first.counter)],
                 });
-                cx.request_maintenance(node, request, RequestPurpose::Prune(at.clone()));
+                cx.request_maintenance(node, request, RequestPurpose::Prune(owned_key.clone()));
             }
         }
     }
 }
 
 impl Pruner {
-    /// Notes a key for pruning if a part of its record may be removed.
-    pub(crate) fn note_record(
+    /// Queues a key for pruning if its record has obsolete items.
+    pub(crate) fn queue_if_prunable(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
@@ -109,15 +109,15 @@ impl Pruner {
         }
     }
 
-    /// Handles the record of another primary. `reply` is `None` if it will not send it.
+    /// Handles another primary's record. `reply` is `None` if the request failed.
     pub(crate) fn on_prune_reply(
         &mut self,
         cx: &mut NodeContext,
-        at: OwnedKey,
+        owned_key: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some((digest, awaited)) = self.in_flight.get_mut(&at) else {
+        let Some((digest, awaited)) = self.in_flight.get_mut(&owned_key) else {
             return;
         };
         awaited.remove(&from);
@@ -125,24 +125,25 @@ impl Pruner {
             Some(MaintenanceReply::DotStatuses(response))
                 if response.statuses == [DotStatus::Live] =>
             {
-                decode(&response.record).is_ok_and(|theirs| theirs.digest() == *digest)
+                decode(&response.record).is_ok_and(|remote| remote.digest() == *digest)
             }
             _ => false,
         };
         if !is_equal {
-            self.in_flight.remove(&at);
-            cx.forget_requests(&RequestPurpose::Prune(at));
+            self.in_flight.remove(&owned_key);
+            cx.forget_requests(&RequestPurpose::Prune(owned_key));
         } else if awaited.is_empty() {
-            self.prune(cx, &at);
+            self.prune(cx, &owned_key);
         }
     }
 
-    /// Removes what may be removed, because all replicas have the same values.
-    fn prune(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
-        let Some((digest, _)) = self.in_flight.remove(at) else {
+    /// Removes a key's obsolete items on all primaries, once they are known to hold the same
+    /// values.
+    fn prune(&mut self, cx: &mut NodeContext, owned_key: &OwnedKey) {
+        let Some((digest, _)) = self.in_flight.remove(owned_key) else {
             return;
         };
-        let (vnode, bucket, key) = at;
+        let (vnode, bucket, key) = owned_key;
         let rules = cx.buckets.rules_of(*bucket);
         let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
             return;

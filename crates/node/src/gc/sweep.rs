@@ -1,5 +1,5 @@
 //! Active expiry: the *sweep* scans the expiry index, and passes expired values on to garbage
-//! collection. It begins when the driver reports the time, which is once a second.
+//! collection. It starts whenever the driver reports the time, which happens once a second.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use crate::replica::deletion::expiry::SLICE_EVERY_US;
 use crate::replica::prefetch::Prefetch;
 use crate::time::Time;
 
-/// The sweep prefetches the rows that will be due within this time, because it runs a little later.
+/// The sweep runs shortly after its prefetch, so the prefetch also covers rows that expire within
+/// this time.
 const PREFETCH_AHEAD_MS: u64 = 1_000;
 
 #[derive(Debug, Default)]
@@ -27,33 +28,37 @@ impl Sweeper {
 
 impl Worker for Sweeper {
     fn due_at(&self, _: &NodeContext) -> Option<Time> {
-        self.next.filter(|_| !self.prefetch.is_waiting())
+        if self.prefetch.is_waiting() {
+            return None;
+        }
+        self.next
     }
 
     fn step(&mut self, cx: &mut NodeContext) {
-        let (limits, replica) = (&cx.config.limits, &cx.replica);
-        let buckets = BTreeSet::from_iter(cx.buckets.confirming_expiry());
+        let limits = &cx.config.limits;
+        let replica = &cx.replica;
+        let buckets: BTreeSet<_> = cx.buckets.buckets_confirming_expiry().collect();
         let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
-        let wanted = || {
-            let mut wanted =
+        let prefetch_targets = || {
+            let mut targets =
                 vec![replica.sweep_prefetch_targets(limits.slice_units, PREFETCH_AHEAD_MS)];
             if !buckets.is_empty() {
-                wanted.push(replica.measure_prefetch_targets(
+                targets.push(replica.measure_prefetch_targets(
                     kept_ms,
                     PREFETCH_AHEAD_MS,
                     buckets.clone(),
                 ));
             }
-            wanted
+            targets
         };
-        if !self.prefetch.may_run(replica, (), wanted) {
+        if !self.prefetch.may_run(replica, (), prefetch_targets) {
             self.next = Some(cx.now);
             return;
         }
-        let mut more = cx.replica.sweep(limits.slice_units);
+        let mut has_more = cx.replica.sweep(limits.slice_units);
         if !buckets.is_empty() {
-            more |= cx.replica.measure_expired(kept_ms, &buckets);
+            has_more |= cx.replica.measure_expired(kept_ms, &buckets);
         }
-        self.next = more.then_some(Time(cx.now.0 + SLICE_EVERY_US));
+        self.next = has_more.then_some(Time(cx.now.0 + SLICE_EVERY_US));
     }
 }

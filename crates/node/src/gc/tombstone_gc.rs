@@ -1,26 +1,27 @@
 //! Two-phase garbage collection of tombstones and of expired values (rules R15 and R16).
-//! Confirmations of all replicas take the place of Cassandra's `gc_grace_seconds`.
+//! Confirmation by all replicas replaces Cassandra's `gc_grace_seconds`.
 //!
 //! A self-contained record keeps its tombstones, and has no row in the tombstone index (rule R14).
 //!
-//! The first primary of a partition visits all other tombstones again and again, in *passes*. In
-//! one pass, it has the tombstones confirmed: every replica confirms that it has them on disk and
-//! does not have the removed values. In the next pass, all replicas purge what was confirmed. A
-//! mark in the tombstone index says what was confirmed, so no key waits in memory.
+//! A partition's first primary scans all other tombstones repeatedly, in *passes*. In one pass,
+//! every replica confirms that it has the tombstones on disk and no longer has the removed values.
+//! In the next pass, all replicas purge what was confirmed. Confirmations are stored as marks in
+//! the tombstone index, so no key is held in memory between passes.
 //!
-//! The longest timeout of a request lies between two passes. So when a tombstone is purged, every
-//! read that began before the confirmation has ended. Such a read may have got the removed value
-//! from one replica. If it asked another replica after the purge, it would return this value.
+//! Passes are at least the maximum request timeout apart, so every read that began before a
+//! confirmation has ended before the purge. Such a read may have received the removed value from
+//! one replica, and would return it if it reached another replica after the purge.
 //!
-//! A pass sends its keys in batches, the *rounds*. They are pipelined, so that they share syncs and
-//! round trips.
+//! A pass sends its keys in batches called *rounds*. Rounds are pipelined, so that they share syncs
+//! and round trips.
 //!
 //! Expired values are deleted in the same way. In the first pass, every replica confirms that the
-//! value has expired there, too. If a replica knows a later expiry time, an exchange spreads it.
+//! value has also expired locally. If a replica knows a later expiry time, anti-entropy propagates
+//! it.
 //!
-//! The other primaries do the same less often. They are needed only for tombstones that the first
-//! one does not have. So they only mark a key at first, and have its tombstones confirmed if it is
-//! still there in their next pass.
+//! The other primaries run passes less often, because they are needed only for tombstones that the
+//! first primary lacks. They initially only mark a key, and request confirmation if it still has
+//! tombstones in their next pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,41 +46,43 @@ use crate::replica::rows::prefetch;
 use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
 
-/// The maximum number of keys in one round. While a replica confirms or purges them, requests have
-/// to wait.
+/// The maximum number of keys per round. Requests must wait while a replica confirms or purges
+/// them.
 const BATCH_KEYS_MAX: usize = 64;
-/// No round begins while this many wait for replies. So slow replicas exert backpressure.
+/// The maximum number of rounds in flight, which lets slow replicas exert backpressure.
 const ROUNDS_MAX: usize = 64;
-/// A replica syncs at most once in this time to confirm tombstones.
+/// The minimum interval between the syncs with which a replica confirms tombstones.
 const SYNC_PERIOD: Duration = Duration::from_millis(100);
-/// The same for expired values. It is shorter, because `expired_data` does not pipeline its rounds.
+/// Like `SYNC_PERIOD`, for expired values. It is shorter because `expired_data` does not pipeline
+/// its rounds.
 const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
-/// How many times longer the other primaries wait than the first one. The first one purges a
-/// tombstone in its second pass, so the others do not have to ask about it.
+/// The factor by which the other primaries' pass interval exceeds the first primary's. The first
+/// primary purges a tombstone in its second pass, before the others request its confirmation.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
 /// How long a vnode waits after a replica has rejected a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The garbage collection of one vnode.
+/// The state of one vnode's garbage collection pass.
 #[derive(Debug)]
 struct GcPass {
-    /// When this pass was due, or will be. Failures postpone it.
+    /// The scheduled time of this pass. Failures postpone it.
     due: Time,
-    /// When the first pass was due that has not succeeded yet.
+    /// The scheduled time of the oldest pass that has yet to succeed.
     first_due: Time,
     /// Where the next round begins. `None` if the pass has not begun.
     from: Option<Vec<u8>>,
     /// Whether the pass has visited all keys, and only waits for its rounds.
     is_ending: bool,
-    /// The keys that this pass has asked the replicas to confirm.
+    /// The number of keys that this pass has sent for confirmation.
     keys_requested: usize,
-    /// The keys that all replicas have confirmed. The pass succeeds if these are at least half.
+    /// The number of keys that all replicas have confirmed. The pass succeeds if this is at least
+    /// half of `keys_requested`.
     keys_confirmed: usize,
-    /// The replicas, each with the number that identifies its last start. A replica that has
-    /// restarted since may have lost what it had confirmed.
+    /// Each replica, with the id of its latest start. A replica that has restarted since may have
+    /// lost what it confirmed.
     starts: Vec<(NodeId, u128)>,
-    /// Every mark begins with this random number. It changes when the replicas change or restart.
-    /// Then the earlier marks say nothing any more.
+    /// The random prefix of every mark. It changes when the replicas change or restart, which
+    /// invalidates all earlier marks.
     epoch: [u8; 8],
 }
 
@@ -88,7 +91,7 @@ struct GcPass {
 struct GcRound {
     vnode: VnodeId,
     awaited: BTreeSet<NodeId>,
-    /// `None` if the round purges.
+    /// `None` for a purge round.
     confirmation: Option<TombstoneConfirmation>,
 }
 
@@ -105,10 +108,10 @@ struct TombstoneConfirmation {
 pub(crate) struct TombstoneGc {
     /// The vnodes with tombstones.
     passes: BTreeMap<VnodeId, GcPass>,
-    /// The rounds that wait for replies, by their numbers.
+    /// The rounds in flight, by round number.
     rounds: BTreeMap<u64, GcRound>,
     last_round: u64,
-    /// No pass needs a round before this time.
+    /// The earliest time at which any pass needs a round.
     due: Time,
     prefetch: Prefetch<VnodeId>,
 }
@@ -116,19 +119,19 @@ pub(crate) struct TombstoneGc {
 impl Worker for TombstoneGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let next = cx.scheduler.rate_limited_until(WorkClass::TombstoneGc);
-        let at = if cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
+        let due = if cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
             next.max(self.due)
         } else {
             next
         };
-        // The steps of many deferred rounds would end after their timeouts.
-        let rounds_max = if cx.scheduler.defers(cx.now) {
+        // While the scheduler defers background work, many concurrent rounds would time out.
+        let rounds_max = if cx.scheduler.is_deferring(cx.now) {
             1
         } else {
             ROUNDS_MAX
         };
         let has_capacity = self.rounds.len() < rounds_max && cx.replica.check_backlog().is_ok();
-        (has_capacity && !self.prefetch.is_waiting()).then_some(at)
+        (has_capacity && !self.prefetch.is_waiting()).then_some(due)
     }
 
     /// Begins the next round.
@@ -136,7 +139,8 @@ impl Worker for TombstoneGc {
         let now = cx.now;
         let vnodes = cx.replica.vnodes_with_tombstones();
         // A merge join, because a lookup for each of thousands of vnodes costs more than a round.
-        let (mut rest, mut new) = (vnodes.iter().peekable(), Vec::new());
+        let mut rest = vnodes.iter().peekable();
+        let mut new = Vec::new();
         self.passes.retain(|vnode, _| {
             while let Some(earlier) = rest.next_if(|next| *next < vnode) {
                 new.push(earlier);
@@ -144,9 +148,9 @@ impl Worker for TombstoneGc {
             rest.next_if_eq(&vnode).is_some()
         });
         self.rounds.retain(|_, round| vnodes.contains(&round.vnode));
-        for vnode in Vec::from_iter(new.into_iter().chain(rest).copied()) {
+        for vnode in new.into_iter().chain(rest).copied().collect::<Vec<_>>() {
             self.passes.entry(vnode).or_insert_with(|| {
-                let due = now.after(TombstoneGc::first_wait(cx, vnode));
+                let due = now.after(TombstoneGc::initial_delay(cx, vnode));
                 GcPass {
                     due,
                     first_due: due,
@@ -174,14 +178,13 @@ impl TombstoneGc {
         self.prefetch.is_done()
     }
 
-    /// The time since the oldest unfinished pass was due. `None` if no pass is due.
+    /// Returns how long the oldest unfinished pass is overdue, or `None` if no pass is due.
     pub(crate) fn backlog_age(&self, cx: &NodeContext) -> Option<Duration> {
-        let due = self
-            .passes
+        self.passes
             .iter()
-            .filter(|(_, pass)| pass.first_due <= cx.now);
-        let own = due.filter(|(vnode, _)| cx.is_replica(**vnode));
-        own.map(|(_, pass)| cx.now.since(pass.first_due)).max()
+            .filter(|(vnode, pass)| pass.first_due <= cx.now && cx.is_replica(**vnode))
+            .map(|(_, pass)| cx.now.since(pass.first_due))
+            .max()
     }
 
     /// The time between two passes of a vnode.
@@ -190,36 +193,38 @@ impl TombstoneGc {
         cx.config.limits.tombstone_gc_interval * if is_first { 1 } else { OTHER_PRIMARIES_FACTOR }
     }
 
-    /// The time before the first pass of a vnode. Deletes give all vnodes tombstones at once, so
-    /// their passes are spread over one more interval. Otherwise they would come as one burst.
-    fn first_wait(cx: &NodeContext, vnode: VnodeId) -> Duration {
+    /// Returns the delay before a vnode's first pass. Deletes create tombstones in all vnodes at
+    /// once, so first passes are staggered over an additional interval to avoid a burst.
+    fn initial_delay(cx: &NodeContext, vnode: VnodeId) -> Duration {
         let step = cx.config.limits.tombstone_gc_interval / u32::from(cx.layouts.partitions());
         TombstoneGc::interval(cx, vnode) + step * u32::from(vnode.partition.0)
     }
 
-    /// Visits the next keys of a vnode. Lets all replicas purge the tombstones that they have
-    /// confirmed, and asks them to confirm the others.
+    /// Scans a vnode's next batch of keys. Sends a purge request for the confirmed tombstones, and
+    /// a confirmation request for the rest.
     fn begin_round(&mut self, cx: &mut NodeContext, vnode: VnodeId) {
         let now = cx.now;
         let Some(pass) = self.passes.get_mut(&vnode) else {
             return;
         };
         let primaries = cx.primaries(vnode);
-        let may_ask = cx.is_replica(vnode) && !cx.has_dead(vnode);
-        if !may_ask || !primaries.iter().all(|node| cx.is_up(*node)) {
+        let may_collect = cx.is_replica(vnode) && !cx.has_dead_replica(vnode);
+        if !may_collect || !primaries.iter().all(|node| cx.is_up(*node)) {
             pass.due = now.after(TombstoneGc::interval(cx, vnode));
             // Rows that are cached now will be evicted by then.
             self.prefetch = Prefetch::default();
             return;
         }
         let from = pass.from.clone();
-        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)];
-        if !self.prefetch.may_run(&cx.replica, vnode, wanted) {
+        if !self.prefetch.may_run(&cx.replica, vnode, || {
+            vec![prefetch::tombstones(vnode, from.as_deref(), BATCH_KEYS_MAX)]
+        }) {
             return;
         }
-        let starts = primaries.iter();
-        let starts = starts.map(|node| (*node, cx.replica.start_of(*node)));
-        let starts: Vec<(NodeId, u128)> = starts.collect();
+        let starts: Vec<(NodeId, u128)> = primaries
+            .iter()
+            .map(|node| (*node, cx.replica.run_id_of(*node)))
+            .collect();
         if pass.starts != starts {
             pass.starts = starts;
             pass.epoch = cx.rng.random();
@@ -228,7 +233,7 @@ impl TombstoneGc {
         let expired_first = cx.rng.random();
         let page = match cx
             .replica
-            .next_to_collect(vnode, from, BATCH_KEYS_MAX, expired_first)
+            .next_gc_page(vnode, from, BATCH_KEYS_MAX, expired_first)
         {
             Ok(Some(page)) => page,
             Ok(None) => {
@@ -247,11 +252,14 @@ impl TombstoneGc {
             }
         };
         let IndexPage { keys, next, bytes } = page;
-        (pass.is_ending, pass.from) = (next.is_none(), next);
+        pass.is_ending = next.is_none();
+        pass.from = next;
         let is_first = primaries.first() == Some(&cx.config.me);
-        let (mut confirmed, mut to_confirm, mut new) = (Vec::new(), Vec::new(), Vec::new());
+        let mut confirmed = Vec::new();
+        let mut to_confirm = Vec::new();
+        let mut new = Vec::new();
         for (mut entry, mark) in keys {
-            if !cx.may_touch(entry.bucket, vnode.keyspace) {
+            if !cx.is_accessible(entry.bucket, vnode.keyspace) {
                 continue;
             }
             match mark.strip_prefix(&epoch) {
@@ -270,7 +278,7 @@ impl TombstoneGc {
         pass.keys_requested += to_confirm.len();
         cx.charge_bytes(WorkClass::TombstoneGc, bytes);
         cx.replica.mark_tombstones(vnode, epoch, &new);
-        let mut nodes = BTreeSet::from_iter(primaries);
+        let mut nodes: BTreeSet<_> = primaries.into_iter().collect();
         if !confirmed.is_empty() {
             let keys = confirmed;
             let request = MaintenanceRequest::PurgeTombstones(VnodeTombstones { vnode, keys });
@@ -279,15 +287,15 @@ impl TombstoneGc {
                 awaited: nodes.clone(),
                 confirmation: None,
             };
-            self.send(cx, round, &request);
+            self.send_round(cx, round, &request);
         }
         if !to_confirm.is_empty() {
-            // Ask this node last. If it confirmed first, a replica that has not confirmed yet could
-            // give the removed value back to it.
+            // The local replica confirms last. Otherwise a replica that has yet to confirm could
+            // resurrect the removed value on it.
             if nodes.len() > 1 {
                 nodes.remove(&cx.config.me);
             }
-            self.send_request(
+            self.request_confirmation(
                 cx,
                 vnode,
                 TombstoneConfirmation {
@@ -300,8 +308,8 @@ impl TombstoneGc {
         self.try_to_end_pass(cx, vnode);
     }
 
-    /// Asks these replicas to confirm tombstones.
-    fn send_request(
+    /// Sends a confirmation request to the `awaited` replicas.
+    fn request_confirmation(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
@@ -315,10 +323,10 @@ impl TombstoneGc {
             awaited,
             confirmation: Some(confirmation),
         };
-        self.send(cx, round, &request);
+        self.send_round(cx, round, &request);
     }
 
-    fn send(&mut self, cx: &mut NodeContext, round: GcRound, request: &MaintenanceRequest) {
+    fn send_round(&mut self, cx: &mut NodeContext, round: GcRound, request: &MaintenanceRequest) {
         self.last_round += 1;
         for node in &round.awaited {
             cx.request_maintenance(
@@ -330,8 +338,8 @@ impl TombstoneGc {
         self.rounds.insert(self.last_round, round);
     }
 
-    /// Handles the reply of a replica in the round with this number. `reply` is `None` if the
-    /// replica rejected or was lost.
+    /// Handles a replica's reply in round `number`. `reply` is `None` if the request was rejected
+    /// or the replica became unreachable.
     pub(crate) fn on_gc_reply(
         &mut self,
         cx: &mut NodeContext,
@@ -347,19 +355,19 @@ impl TombstoneGc {
             (None, Some(MaintenanceReply::TombstonesPurged)) => {}
             (
                 Some(TombstoneConfirmation { keys, .. }),
-                Some(MaintenanceReply::TombstonesConfirmed(sets)),
-            ) if sets.len() == keys.len() => {
-                for (entry, set) in keys.iter_mut().zip(sets) {
+                Some(MaintenanceReply::TombstonesConfirmed(dot_sets)),
+            ) if dot_sets.len() == keys.len() => {
+                for (entry, encoded) in keys.iter_mut().zip(dot_sets) {
                     let confirmed = DotSet::decode(&entry.dots).unwrap_or_default();
-                    let theirs = DotSet::decode(&set).unwrap_or_default();
-                    if !theirs.covers(&confirmed) {
+                    let remote = DotSet::decode(&encoded).unwrap_or_default();
+                    if !remote.covers(&confirmed) {
                         let bytes = send_record(cx, vnode, entry, from);
                         cx.charge_bytes(WorkClass::TombstoneGc, bytes);
-                        entry.dots = confirmed.intersection(&theirs).encode();
+                        entry.dots = confirmed.intersection(&remote).encode();
                     }
                 }
             }
-            // The pass continues with the next keys. The next pass finds these again.
+            // Skip this batch. The next pass finds its keys again.
             _ => {
                 cx.emit(Event::TombstoneGcFailed);
                 // Rows that are cached now may be evicted during the pause.
@@ -381,7 +389,8 @@ impl TombstoneGc {
         self.try_to_end_pass(cx, vnode);
     }
 
-    /// All replicas that a round has asked have replied, and `last` was the last of them.
+    /// Handles a confirmation round that all contacted replicas have answered. `last` sent the
+    /// final reply.
     fn on_confirmed(
         &mut self,
         cx: &mut NodeContext,
@@ -389,13 +398,14 @@ impl TombstoneGc {
         mut confirmation: TombstoneConfirmation,
         last: NodeId,
     ) {
-        let (me, nothing) = (cx.config.me, DotSet::new().encode());
-        confirmation.keys.retain(|entry| entry.dots != nothing);
+        let me = cx.config.me;
+        let no_dots = DotSet::new().encode();
+        confirmation.keys.retain(|entry| entry.dots != no_dots);
         if confirmation.keys.is_empty() {
             return;
         }
         if last != me {
-            return self.send_request(cx, vnode, confirmation, [me].into());
+            return self.request_confirmation(cx, vnode, confirmation, [me].into());
         }
         if let Some(pass) = self.passes.get_mut(&vnode) {
             pass.keys_confirmed += confirmation.keys.len();
@@ -405,8 +415,8 @@ impl TombstoneGc {
             .mark_tombstones(vnode, confirmation.epoch, &confirmation.keys);
     }
 
-    /// Ends a pass that has visited all keys, unless one of its rounds still waits. *Invariant:*
-    /// the next pass begins an interval later, because it purges what this one had confirmed.
+    /// Ends a pass that has scanned all keys and has no round in flight. *Invariant:* the next pass
+    /// begins a full interval later, because it purges what this one confirmed.
     fn try_to_end_pass(&mut self, cx: &NodeContext, vnode: VnodeId) {
         let Some(pass) = self.passes.get_mut(&vnode) else {
             return;
@@ -423,8 +433,8 @@ impl TombstoneGc {
         self.due = self.due.min(pass.due);
     }
 
-    /// Forgets all confirmations, because the layouts have changed. The new layouts may have
-    /// replicas that have not confirmed (rule R15).
+    /// Discards all confirmations after a layout change, because the new layouts may add replicas
+    /// that have not confirmed (rule R15).
     pub(crate) fn forget_confirmations(&mut self, cx: &NodeContext) {
         for pass in self.passes.values_mut() {
             // The next round begins a new epoch.
@@ -436,7 +446,7 @@ impl TombstoneGc {
     }
 }
 
-/// How often a replica syncs at most to confirm such requests.
+/// Returns the minimum interval between a replica's syncs for this type of confirmation request.
 pub(crate) fn sync_period(request: &VnodeTombstones) -> Duration {
     if request.keys.iter().all(|entry| entry.expired) {
         EXPIRED_SYNC_PERIOD

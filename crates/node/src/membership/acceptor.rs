@@ -5,14 +5,14 @@
 
 use quorate_protocol::{Ballot, LayoutReply, Promise, ProposedLayout, VoterState};
 
-use crate::cluster::layouts::follows;
+use crate::cluster::layouts::check_successor;
 use crate::context::NodeContext;
 use crate::feature_levels::newest;
 use crate::membership::Membership;
 use crate::membership::paxos::ROUND_MAX;
 use crate::permissions::Permission;
 
-fn voter(cx: &NodeContext) -> VoterState {
+fn voter_state(cx: &NodeContext) -> VoterState {
     if cx.may(Permission::VoteOnLayouts) {
         VoterState::Recovered
     } else {
@@ -26,33 +26,35 @@ impl Membership {
         self.promised_for(cx.layouts.version() + 1)
     }
 
-    /// Raises this acceptor's state to that of another one, to recover forgotten votes.
+    /// Merges another acceptor's state into this one, to recover forgotten votes.
     ///
     /// # Errors
-    /// If the state is invalid, or cannot be stored. The peer must not count for the recovery then.
+    /// Fails if the state is invalid or cannot be stored. The peer must then not count towards the
+    /// recovery.
     pub(crate) fn adopt_promise(
         &mut self,
         cx: &mut NodeContext,
-        mut theirs: Promise,
+        mut remote: Promise,
     ) -> Result<(), ()> {
-        if theirs.version != cx.layouts.version() + 1 {
+        if remote.version != cx.layouts.version() + 1 {
             return Ok(());
         }
-        if let Some((_, proposed)) = &theirs.accepted {
-            follows(cx.layouts.newest(), proposed).map_err(drop)?;
+        if let Some((_, proposed)) = &remote.accepted {
+            check_successor(cx.layouts.newest(), proposed).map_err(drop)?;
             cx.mark_feature_level(&proposed.layout)?;
         }
-        if let Some(own) = self.next_promise(cx) {
-            let ballot = |promise: &Promise| promise.accepted.as_ref().map(|(ballot, _)| *ballot);
-            theirs.promised = theirs.promised.max(own.promised);
-            if ballot(own) >= ballot(&theirs) {
-                theirs.accepted.clone_from(&own.accepted);
+        if let Some(local) = self.next_promise(cx) {
+            let accepted_ballot =
+                |promise: &Promise| promise.accepted.as_ref().map(|(ballot, _)| *ballot);
+            remote.promised = remote.promised.max(local.promised);
+            if accepted_ballot(local) >= accepted_ballot(&remote) {
+                remote.accepted.clone_from(&local.accepted);
             }
-            if theirs == *own {
+            if remote == *local {
                 return Ok(());
             }
         }
-        self.keep_promise(cx, theirs)
+        self.store_promise(cx, remote)
     }
 
     /// This node's promise for this layout version.
@@ -88,12 +90,12 @@ impl Membership {
             promised: ballot,
             accepted: accepted.clone(),
         };
-        match self.keep_promise(cx, promise) {
+        match self.store_promise(cx, promise) {
             Ok(()) => LayoutReply::Promised(
                 ballot,
                 newest(cx.config.feature_levels),
                 accepted,
-                voter(cx),
+                voter_state(cx),
             ),
             Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
         }
@@ -107,28 +109,28 @@ impl Membership {
         proposed: ProposedLayout,
     ) -> LayoutReply {
         let version = proposed.layout.version();
-        let is_valid = follows(cx.layouts.newest(), &proposed).is_ok();
+        let is_valid = check_successor(cx.layouts.newest(), &proposed).is_ok();
         if !self.is_acceptor_for(cx, version) || !is_valid {
             return LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone()));
         }
         if let Some(known) = self.promised_for(version).filter(|p| p.promised > ballot) {
             return LayoutReply::Rejected(known.promised);
         }
-        // The promise contains the layout, so it is of the same level.
+        // The promise contains the layout, so storing it requires the layout's feature level.
         let marked = cx.mark_feature_level(&proposed.layout);
         let promise = Promise {
             version,
             promised: ballot,
             accepted: Some((ballot, Box::new(proposed))),
         };
-        match marked.and_then(|()| self.keep_promise(cx, promise)) {
-            Ok(()) => LayoutReply::Accepted(ballot, voter(cx)),
+        match marked.and_then(|()| self.store_promise(cx, promise)) {
+            Ok(()) => LayoutReply::Accepted(ballot, voter_state(cx)),
             Err(()) => LayoutReply::State(Box::new(self.latest_layouts(cx).known().clone())),
         }
     }
 
-    /// Writes a promise to disk. The proposer gets the reply only when the disk has it.
-    fn keep_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
+    /// Writes a promise to disk. The reply to the proposer is held back until the write is durable.
+    fn store_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
         cx.replica.store_layout_promise(&promise).map_err(|_| ())?;
         self.promised = Some(promise);
         Ok(())

@@ -1,5 +1,5 @@
 //! Cleanup after a rebalance, like `nodetool cleanup`: deletes the data of vnodes that this node no
-//! longer holds. It does so in slices, and continues after a restart.
+//! longer holds. It works in small slices, and resumes after a restart.
 //!
 //! *Invariant:* if a new layout makes this node hold a vnode again, the node accepts that layout
 //! only after it has deleted the old data of the vnode. Otherwise the vnode's old vector clock
@@ -28,18 +28,18 @@ impl Membership {
 
     /// Finds the vnodes that this node no longer holds, and starts to delete their data.
     pub(crate) fn start_cleanups(&mut self, cx: &mut NodeContext) {
-        // Layouts that are not on disk yet may give a vnode back to this node.
+        // Layouts that are not yet durable may reassign a vnode to this node.
         if self.has_layouts_awaiting_disk() {
             self.retry_cleanups = true;
             return;
         }
-        // The search takes three seeks per vnode, so it runs only once after a start. The replica
-        // tracks the vnodes that get rows later.
+        // The search takes three seeks per vnode, so it runs only once after startup. From then on,
+        // the replica tracks which vnodes gain rows.
         if self.found_on_disk.is_none() {
             match cx.replica.find_stored_vnodes() {
                 Ok(found) => self.found_on_disk = Some(found),
                 Err(error) => {
-                    // If rows are corrupt, search again only after the next start.
+                    // After a corruption error, do not retry until the next restart.
                     self.retry_cleanups = error.is_transient();
                     return;
                 }
@@ -47,13 +47,13 @@ impl Membership {
         }
         let mut expiries = Some(cx.replica.expiry_deletion());
         for vnode in self.stored_vnodes(cx) {
-            // Keep the data if other nodes may not have it. This is so if no bucket uses the
-            // keyspace any more, so that its replicas are unknown, or if the live layouts have
-            // no replica for the partition.
+            // Keep the data if no other node may have it: either no bucket uses the keyspace any
+            // more, so its replicas are unknown, or the live layouts have no replica for the
+            // partition.
             let placement = cx.buckets.placement(vnode.keyspace);
-            let is_elsewhere = placement.is_some_and(|p| !p.primaries(vnode.partition).is_empty());
-            if is_elsewhere && !cx.is_replica(vnode) && self.cleanups.insert(vnode) {
-                cx.jobs.clean_up(CleanupJob::new(vnode, expiries.take()));
+            let has_replicas = placement.is_some_and(|p| !p.primaries(vnode.partition).is_empty());
+            if has_replicas && !cx.is_replica(vnode) && self.cleanups.insert(vnode) {
+                cx.jobs.add_cleanup(CleanupJob::new(vnode, expiries.take()));
             }
         }
     }
@@ -64,14 +64,16 @@ impl Membership {
         let cleanups = &self.cleanups;
         let keyspaces: BTreeSet<KeyspaceId> = cleanups.iter().map(|vnode| vnode.keyspace).collect();
         keyspaces.into_iter().any(|keyspace| {
-            let placement = cx.buckets.placement(keyspace);
-            let placement = placement.map(|p| p.under(layouts, me));
-            let mut of_set = cleanups.iter().filter(|vnode| vnode.keyspace == keyspace);
-            placement.is_some_and(|p: Placement| of_set.any(|vnode| p.is_replica(*vnode, me)))
+            let placement = cx
+                .buckets
+                .placement(keyspace)
+                .map(|p| p.for_layouts(layouts, me));
+            let mut vnodes = cleanups.iter().filter(|vnode| vnode.keyspace == keyspace);
+            placement.is_some_and(|p: Placement| vnodes.any(|vnode| p.is_replica(*vnode, me)))
         })
     }
 
-    /// Deletes some of the data of a vnode. Returns whether there is more.
+    /// Deletes the next slice of a vnode's data. Returns whether more remains.
     pub(crate) fn cleanup_slice(
         &mut self,
         cx: &mut NodeContext,
@@ -80,12 +82,19 @@ impl Membership {
     ) -> bool {
         let vnode = job.vnode;
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
-        let is_of_vnode = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
-        // Recomputed for each slice, because a vnode may come back during the expiry index scan.
+        let is_in_keyspace = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
+        // Recomputed per slice, because a vnode may be reassigned to this node during the expiry
+        // index scan.
         let slice = {
             let kept = LazyCell::new(|| &self.stored_vnodes(cx) - &self.cleanups);
-            let is_gone = |other: VnodeId| !kept.contains(&other) && !cx.is_replica(other);
-            job.next_slice(&cx.replica, &cx.config.limits, units, is_of_vnode, is_gone)
+            let is_removed = |other: VnodeId| !kept.contains(&other) && !cx.is_replica(other);
+            job.next_slice(
+                &cx.replica,
+                &cx.config.limits,
+                units,
+                is_in_keyspace,
+                is_removed,
+            )
         };
         cx.replica.forget_vnode(vnode);
         let slice = match slice {
@@ -97,18 +106,18 @@ impl Membership {
                     "failed to delete moved vnode",
                     vnode = cx.vnode_name(vnode)
                 );
-                // The scan cannot get past a corrupt entry. It is tried again after the next start.
+                // The scan cannot skip a corrupt entry, so it is retried after the next restart.
                 if error.is_transient() {
                     cx.jobs.back_off(cx.now);
                 }
                 return error.is_transient();
             }
         };
-        let more = slice.has_more;
+        let has_more = slice.has_more;
         if cx.replica.apply_cleanup(slice).is_err() {
             return false;
         }
-        if !more {
+        if !has_more {
             self.cleanups.remove(&vnode);
             if let Some(found) = &mut self.found_on_disk {
                 found.remove(&vnode);
@@ -119,6 +128,6 @@ impl Membership {
                 self.merge_layouts(cx, &layouts);
             }
         }
-        more
+        has_more
     }
 }

@@ -1,13 +1,14 @@
-//! Purge of a keyspace that this node's region has left (rule A11). The node deletes its
-//! records, delivers its hints, and then lets the storage engine rewrite its files.
+//! Purges a keyspace that is no longer replicated in this node's region (rule A11). The node
+//! deletes its records, delivers its hints, and then has the storage engine compact its files.
 //!
-//! *Invariant:* the commit that retires the last layout with copies in this region also stores a
-//! marker for the set. The marker stays until no file contains the set, or until the region gets
-//! the set back. The stage is not stored, so a restart begins with the first one.
+//! *Invariant:* the commit that retires the last layout with replicas in this region also stores a
+//! purge marker for the keyspace. The marker remains until no file contains the keyspace, or until
+//! the keyspace returns to the region. The stage is not persisted, so a restart begins with the
+//! first one.
 //!
-//! *Invariant:* a node stores nothing of a set while the set has a marker
-//! ([`Placement::may_store`](crate::cluster::placement::Placement::may_store)). So a stage that is
-//! over need not be repeated.
+//! *Invariant:* a node stores no new data for a keyspace with a marker
+//! ([`Placement::may_store`](crate::cluster::placement::Placement::may_store)), so a finished stage
+//! never needs repeating.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use crate::context::NodeContext;
 use crate::membership::Membership;
 use crate::replica::metadata::PurgeMarkerUpdate;
 
-/// The stage of a set with a marker.
+/// The purge stage of a marked keyspace.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum KeyspacePurge {
     Cleanup,
@@ -30,24 +31,29 @@ pub(super) enum KeyspacePurge {
     Compaction(CommitSeq),
 }
 
-/// Whether any live layout gives the region of a node copies of a set. A node that moves to another
-/// region counts in both.
-fn stores_on(layouts: &LayoutView, keyspace: &Keyspace, node: NodeId) -> bool {
-    let mut places = layouts.writing().filter_map(|layout| layout.node(node));
-    places.any(|spec| {
-        let mut live = layouts.writing();
-        live.any(|layout| has_replicas_in(layout, &layout.replication(keyspace), &spec.region))
-    })
+/// Whether any live layout places replicas of `keyspace` in the region of `node`. A node that is
+/// moving to another region counts in both.
+fn is_replicated_in_region_of(layouts: &LayoutView, keyspace: &Keyspace, node: NodeId) -> bool {
+    layouts
+        .live_layouts()
+        .filter_map(|layout| layout.node(node))
+        .any(|spec| {
+            layouts
+                .live_layouts()
+                .any(|layout| has_replicas_in(layout, &layout.replication(keyspace), &spec.region))
+        })
 }
 
 impl Membership {
-    /// Loads the markers after a start.
+    /// Loads the purge markers at startup.
     pub(crate) fn load_keyspace_purges(&mut self, cx: &NodeContext) -> Result<(), StorageError> {
         if cx.layouts.newest().altered_keyspaces().is_empty() {
             return Ok(());
         }
-        let keyspaces = cx.replica.pending_keyspace_purges()?.into_iter();
-        self.keyspace_purges = keyspaces
+        self.keyspace_purges = cx
+            .replica
+            .pending_keyspace_purges()?
+            .into_iter()
             .map(|keyspace| (keyspace, KeyspacePurge::Cleanup))
             .collect();
         Ok(())
@@ -69,11 +75,11 @@ impl Membership {
             let Some(keyspace) = cx.buckets.placement(*id).map(|p| p.keyspace()) else {
                 continue;
             };
-            if stores_on(next, keyspace, me) {
+            if is_replicated_in_region_of(next, keyspace, me) {
                 if self.keyspace_purges.remove(id).is_some() {
                     changes.push(PurgeMarkerUpdate::Cancel(*id));
                 }
-            } else if stores_on(self.latest_layouts(cx), keyspace, me) {
+            } else if is_replicated_in_region_of(self.latest_layouts(cx), keyspace, me) {
                 self.keyspace_purges.insert(*id, KeyspacePurge::Cleanup);
                 changes.push(PurgeMarkerUpdate::Start(*id));
             }
@@ -81,14 +87,15 @@ impl Membership {
         changes
     }
 
-    /// Moves each keyspace purge on to its next stage, if it can. Call this about once a second.
-    /// `has_misplaced_hints` says whether this node may have hints of a set that it must not store.
+    /// Advances each keyspace purge as far as possible. Call this about once a second.
+    /// `has_misplaced_hints` is whether this node may hold hints for a keyspace that it must not
+    /// store.
     pub(crate) fn continue_keyspace_purges(
         &mut self,
         cx: &mut NodeContext,
         has_misplaced_hints: bool,
     ) {
-        // The other components do not use the layouts of a new marker yet.
+        // The other components do not yet use the layouts that added a new marker.
         if self.has_layouts_awaiting_disk() {
             return;
         }
@@ -112,17 +119,18 @@ impl Membership {
         }
     }
 
-    /// Whether all records of a set are deleted. This waits for all cleanups, because one of them
-    /// scans the expiry index for the others. A purge deletes the records of dropped buckets.
+    /// Whether all records of a keyspace are deleted. This waits for all cleanups, because one of
+    /// them scans the expiry index on behalf of the others, and for the bucket purge, which deletes
+    /// the records of dropped buckets.
     fn has_cleaned_up(&self, cx: &NodeContext, keyspace: KeyspaceId) -> bool {
         let placement = cx.buckets.placement(keyspace);
-        // No cleanup deletes the last copies of a set.
+        // Cleanup never deletes the last replicas of a keyspace.
         let is_kept = placement.is_some_and(|p| p.coverage() == KeyspaceCoverage::NoReplicas);
         let has_searched = self.found_on_disk.is_some() && !self.retry_cleanups;
         has_searched && self.cleanups.is_empty() && !cx.jobs.is_purging() && !is_kept
     }
 
-    /// The stage of each set that this node's region has left, or is leaving.
+    /// Returns the purge stage of each keyspace that has left, or is leaving, this node's region.
     pub(crate) fn keyspace_purge_stages(
         &self,
         cx: &NodeContext,
@@ -135,7 +143,7 @@ impl Membership {
                 KeyspacePurge::Handoff => (*keyspace, KeyspacePurgeStage::Handoff),
                 KeyspacePurge::Compaction(_) => (*keyspace, KeyspacePurgeStage::Compaction),
             });
-        let mut stages = BTreeMap::from_iter(marked);
+        let mut stages: BTreeMap<_, _> = marked.collect();
         if let Some(me) = cx.layouts.node(cx.config.me) {
             for placement in cx.buckets.placements() {
                 if placement.may_store() && !placement.replication().covers(&me.region) {

@@ -5,7 +5,7 @@
 //! - `paxos` chooses the next layout, by a vote of the nodes. `acceptor` casts this node's votes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
 //! - `cleanup` deletes the data of vnodes that this node no longer holds.
-//! - `keyspace_purge` removes a keyspace from the files, after this node's region has left the set.
+//! - `keyspace_purge` erases a keyspace from disk once it has left this node's region.
 //!
 //! The live layouts themselves are in `cluster::layouts`. The exchanges that copy the data are in
 //! `anti_entropy`. Once a new layout is on disk, `node::layouts` makes the other components use it.
@@ -21,23 +21,23 @@
 //! - The node has compared bucket tables with every node of the previous layout.
 //!
 //! Each of these steps must begin after both sides were *fenced*: they have the new layout on disk,
-//! and reject writes that name only the previous one. So the node gets every write that a quorum of
-//! the previous layout acknowledged, and later writes go to the new replicas too.
+//! and reject writes that reference only the previous one. The node thus receives every write that
+//! a quorum of the previous layout acknowledged, and later writes also go to the new replicas.
 //!
-//! A node that holds a vnode in both layouts is bootstrapped too. Otherwise it might lack a write
-//! that a quorum of the previous layout had, and that quorum may have left.
+//! A node that holds a vnode in both layouts must bootstrap too. Otherwise it might lack a write
+//! that was stored only by a quorum of departing nodes.
 //!
 //! Once all nodes are bootstrapped, each node *hands over* the vnodes that it loses (see
 //! `anti_entropy::final_sync`). The old layouts retire after that.
 //!
 //! A node reports neither step while it knows a bucket whose last region is leaving
-//! ([`KeyspaceCoverage::LastRegionRetiring`]). The creation of such a bucket has raced with the
-//! vote. A node that has stored a write of it had its entry before it was fenced, so all others
-//! learn of it in time.
+//! ([`KeyspaceCoverage::LastRegionRetiring`]), which happens if the bucket's creation raced with
+//! the layout vote. Any node that stored a write for that bucket had its entry before it was
+//! fenced, so all other nodes learn of the bucket in time.
 //!
 //! Nodes that an operator has declared dead are not sources, and the node does not wait for them.
-//! If another layout is chosen before a change is over, "the previous layout" means all older live
-//! layouts.
+//! If another layout is chosen before a change has finished, "the previous layout" means all older
+//! live layouts.
 //!
 //! A vnode that is new on its node is *bootstrapping* until it has exchanged with all its sources.
 //! Like a vnode that has lost state, it serves no reads and does not vote until then, and it adopts
@@ -70,27 +70,26 @@ use crate::small_map::SmallMap;
 /// This node's layout change state. See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Membership {
-    /// New layouts that this node uses once they are on disk, and the number of the commit that
-    /// stores them.
+    /// New layouts that take effect once they are durable, and the commit that stores them.
     awaiting_disk: Option<(CommitSeq, LayoutView)>,
     /// New layouts that this node cannot accept yet, because it is still deleting the old data of a
-    /// vnode that they give back to it.
+    /// vnode that they reassign to it.
     awaiting_cleanup: Option<LiveLayouts>,
-    /// Whether `awaiting_disk` contains something that only this node knows: its own progress, or a
-    /// throttle that it has set. The node must tell the others.
+    /// Whether `awaiting_disk` contains a local update that must be announced to peers: this node's
+    /// progress, or a throttle that it has set.
     has_own_update: bool,
     /// The nodes that are fenced for the latest layout, as far as this node knows.
     fenced: BTreeSet<NodeId>,
-    /// The requests for bucket tables without a reply, and the node that each was sent to.
+    /// The pending bucket table requests, and the recipient of each.
     table_requests: SmallMap<RequestId, NodeId>,
     /// The nodes with which this node has compared bucket tables since they were fenced.
     tables_compared: BTreeSet<NodeId>,
     /// Vnodes that this node no longer holds, and whose data it is still deleting.
     cleanups: BTreeSet<VnodeId>,
-    /// The vnodes that had rows after the start, and were not deleted since. `None` until the disk
-    /// was searched.
+    /// The vnodes that had rows at startup and have not been deleted since. `None` until the disk
+    /// has been searched.
     found_on_disk: Option<BTreeSet<VnodeId>>,
-    /// The keyspaces that have a marker for purge, in the latest layouts.
+    /// The keyspaces with a purge marker, as of the latest layouts.
     keyspace_purges: BTreeMap<KeyspaceId, KeyspacePurge>,
     /// The latest layout that the driver has computed.
     computed: Option<LayoutJobResult>,
@@ -98,8 +97,7 @@ pub(crate) struct Membership {
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.
     proposals: SmallMap<RequestId, Proposer>,
-    /// Requests whose proposals have ended, and their responses. The coordinator has yet to send
-    /// them.
+    /// The responses to finished proposals, which the coordinator has yet to send.
     ended_proposals: Vec<(RequestId, Response)>,
     /// Whether to search again for vnodes to clean up, because the disk could not be read, or new
     /// layouts were not on disk yet.
@@ -107,7 +105,7 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// The state after a start. `promised` comes from the disk.
+    /// Creates the state at startup, with the promise that was read from disk.
     pub(crate) fn new(promised: Option<Promise>) -> Self {
         Membership {
             promised,
@@ -130,24 +128,24 @@ impl Membership {
         std::mem::take(&mut self.has_own_update)
     }
 
-    /// Forgets the promise of the vote, because the next layout is chosen.
+    /// Discards the acceptor's promise once the next layout has been chosen.
     pub(crate) fn forget_promise(&mut self) {
         self.promised = None;
     }
 
-    /// Takes the requests whose proposals have ended, and their responses.
+    /// Takes the responses to finished proposals.
     pub(crate) fn take_ended_proposals(&mut self) -> Vec<(RequestId, Response)> {
         std::mem::take(&mut self.ended_proposals)
     }
 
-    /// Forgets the progress, because it was for the previous layouts.
+    /// Discards the bootstrap progress, which applied to the previous layouts.
     fn reset_progress(&mut self) {
         self.fenced.clear();
         self.table_requests.clear();
         self.tables_compared.clear();
     }
 
-    /// Sets the rate at which nodes are bootstrapped from now on.
+    /// Sets the cluster-wide rate limit for bootstrap transfers.
     pub(crate) fn set_throttle(
         &mut self,
         cx: &mut NodeContext,
@@ -165,16 +163,15 @@ impl Membership {
         cx.begin_bootstrap();
     }
 
-    /// Searches again for vnodes to clean up, if the last search was not possible.
+    /// Retries the search for vnodes to clean up, if the last attempt failed or was postponed.
     pub(crate) fn retry_cleanups(&mut self, cx: &mut NodeContext) {
         if std::mem::take(&mut self.retry_cleanups) {
             self.start_cleanups(cx);
         }
     }
 
-    /// Another node has the latest layout on disk, so it is fenced. Asks it for its bucket table,
-    /// so that both tables are compared. Returns whether this node did not know yet that the other
-    /// one is fenced.
+    /// Records that a peer has the latest layout on disk, and requests its bucket table for
+    /// comparison. Returns whether the peer is newly known to be fenced.
     pub(crate) fn mark_fenced(&mut self, cx: &mut NodeContext, node: NodeId) -> bool {
         let is_newly_fenced = cx.layouts.change().is_some() && self.fenced.insert(node);
         if is_newly_fenced {
@@ -184,7 +181,7 @@ impl Membership {
         is_newly_fenced
     }
 
-    /// A node has sent its bucket table, or confirmed that the tables are equal.
+    /// Records that a peer has sent its bucket table, or confirmed that the tables are equal.
     pub(crate) fn on_table_compared(&mut self, from: NodeId, id: RequestId) {
         if self.table_requests.get(&id) == Some(&from) {
             self.table_requests.remove(&id);
@@ -204,26 +201,35 @@ impl Membership {
         {
             return false;
         }
-        // An alteration may copy no data, so the throttle alone would not pause it.
+        // A keyspace alteration may copy no data, so the rate limit alone would not pause it.
         let is_alteration =
             cx.layouts.current().altered_keyspaces() != cx.layouts.newest().altered_keyspaces();
         if is_alteration && cx.layouts.throttle().is_paused() {
             return false;
         }
-        // This includes the nodes of overtaken layouts. One of them may know that an older layout
-        // has retired, and this node must hear of that first.
-        let before = cx.layouts.writing().rev().skip(1).flat_map(Layout::nodes);
-        let compared = |n: NodeId| cx.layouts.is_dead(n) || self.tables_compared.contains(&n);
-        if !before.map(|n| n.id).all(|n| n == me || compared(n)) {
+        // Include the nodes of superseded layouts. One of them may know that an older layout has
+        // retired, which this node must learn first.
+        let has_compared_tables = cx
+            .layouts
+            .live_layouts()
+            .rev()
+            .skip(1)
+            .flat_map(Layout::nodes)
+            .all(|node| {
+                node.id == me
+                    || cx.layouts.is_dead(node.id)
+                    || self.tables_compared.contains(&node.id)
+            });
+        if !has_compared_tables {
             return false;
         }
-        let own = cx.vnodes_in_use();
-        own.iter()
+        cx.vnodes_in_use()
+            .iter()
             .all(|vnode| cx.missing_sources(*vnode).is_empty())
     }
 
-    /// While the layout changes, repeats requests that were lost. Also reports when this node is
-    /// bootstrapped, and when it has handed over the vnodes that it loses.
+    /// Retries lost requests during a layout change. Also reports when this node has bootstrapped,
+    /// and when it has handed over its outgoing vnodes.
     pub(crate) fn continue_bootstrap(&mut self, cx: &mut NodeContext, is_final_sync_done: bool) {
         if cx.layouts.change().is_none() {
             return;
@@ -243,7 +249,7 @@ impl Membership {
         }
         if !cx
             .buckets
-            .names_with(KeyspaceCoverage::LastRegionRetiring)
+            .bucket_names_with_coverage(KeyspaceCoverage::LastRegionRetiring)
             .is_empty()
         {
             return;
@@ -259,8 +265,8 @@ impl Membership {
         }
     }
 
-    /// Merges new layouts, from another node or from this one, into the layouts that this node
-    /// knows. The node uses the result once it is on disk.
+    /// Merges local or received layouts into this node's view. The result takes effect once it is
+    /// durable.
     pub(crate) fn merge_layouts(&mut self, cx: &mut NodeContext, new: &LiveLayouts) {
         let awaiting_disk = self.awaiting_disk.as_ref();
         let before = awaiting_disk.map_or(&cx.layouts, |(_, layouts)| layouts);
@@ -293,10 +299,11 @@ impl Membership {
         }
     }
 
-    /// Takes the new layouts, if they are on disk by now. The caller must then use them.
+    /// Takes the new layouts if they have become durable. The caller must then apply them.
     pub(crate) fn take_durable_layouts(&mut self, cx: &mut NodeContext) -> Option<LayoutView> {
-        let is_durable = |(seq, _): &mut (CommitSeq, LayoutView)| cx.replica.is_synced(*seq);
-        let (_, layouts) = self.awaiting_disk.take_if(is_durable)?;
+        let (_, layouts) = self
+            .awaiting_disk
+            .take_if(|(seq, _)| cx.replica.is_synced(*seq))?;
         Some(layouts)
     }
 }

@@ -1,15 +1,15 @@
-//! The computation of the next layout. It takes up to seconds, so the driver runs it on another
-//! thread before it passes the request to the node.
+//! Computes the next layout. This can take seconds, so the driver runs it on another thread before
+//! it passes the request to the node.
 //!
-//! The node caches the latest result. Without a matching result, it computes the layout itself.
-//! The computation is deterministic, so the node decides the same in both cases.
+//! The node caches the latest result, and computes the layout itself on a cache miss. The
+//! computation is deterministic, so the outcome is the same either way.
 
 use quorate_protocol::ApplyLayoutRequest;
 use quorate_ring::{Layout, NodeSpec, ReplicationChange};
 
 use crate::membership::Membership;
 
-/// All inputs of the computation of one layout. See [`Node::layout_job`](crate::Node::layout_job).
+/// The inputs for computing a layout. See [`Node::layout_job`](crate::Node::layout_job).
 #[derive(PartialEq, Eq, Debug)]
 pub struct LayoutJob {
     previous: Layout,
@@ -21,7 +21,7 @@ pub struct LayoutJob {
 #[derive(Debug)]
 pub struct LayoutJobResult {
     job: LayoutJob,
-    /// The error says why the inputs have no valid layout.
+    /// The layout, or the reason why the inputs admit no valid one.
     layout: Result<Layout, String>,
 }
 
@@ -34,7 +34,8 @@ impl LayoutJob {
         }
     }
 
-    /// Computes the layout. The time grows with the partitions, the regions and their machines.
+    /// Computes the layout. The running time grows with the number of partitions, regions and
+    /// machines.
     #[must_use]
     pub fn run(self) -> LayoutJobResult {
         let layout = self
@@ -58,7 +59,7 @@ impl Membership {
         (computed.job == *job).then_some(&computed.layout)
     }
 
-    /// The result of this job. It is computed now, unless it is cached.
+    /// Returns the job's result from the cache, or computes it synchronously.
     pub(super) fn next_layout(&self, job: LayoutJob) -> Result<Layout, String> {
         let cached = self.cached_layout(&job).cloned();
         cached.unwrap_or_else(|| job.run().layout)

@@ -1,39 +1,38 @@
 //! Consensus on the next ring layout. For each version, a majority of the nodes of the previous
 //! layout chooses one layout with single-decree Paxos (Lamport 1998).
 //!
-//! A proposer first prepares a round at all these nodes. Then it asks them to accept a layout. This
-//! is the layout that was accepted in the highest earlier round, or its own if there is none. So if
-//! two operators apply different layouts, only one of them succeeds. The other one is told that
-//! another layout was applied.
+//! A proposer first sends `Prepare` to all these nodes. It then sends `Accept` with the layout that
+//! was accepted in the highest earlier round, or with its own if there is none. If two operators
+//! apply different layouts, only one succeeds, and the other receives a conflict error.
 //!
 //! The previous layout is the latest one that was chosen, even if the change to it is still in
 //! progress.
 //!
-//! If the new layout has a higher feature level, all nodes of the live layouts must promise, and
-//! each of them says which levels its version knows. So the level rises only if every node can read
+//! If the new layout raises the feature level, all nodes of the live layouts must promise, and each
+//! reports the levels that its version supports. The level thus rises only if every node can read
 //! it.
 //!
-//! If so many nodes are dead that no majority is left, all remaining nodes choose. These include
-//! the nodes of older layouts that are still live. At least one of the remaining nodes took part in
-//! every earlier choice, unless the majority that made it is dead as a whole.
+//! If so many nodes are dead that no majority is left, all remaining nodes act as acceptors,
+//! including those of older layouts that are still live. At least one of them took part in every
+//! earlier decision, unless the entire majority that made it is dead.
 //!
-//! The vote of an acceptor that may have forgotten an earlier one does not count. A forced change
+//! The vote of an acceptor that may have forgotten an earlier vote does not count. A forced change
 //! counts it, but only if all remaining nodes vote.
 //!
-//! *Invariant:* a phase completes only once the proposer's own disk has the request, even if the
-//! proposer is no acceptor. So a recovering acceptor learns of each vote that may be counted.
+//! *Invariant:* a phase completes only once the request is on the proposer's own disk, even if the
+//! proposer is not an acceptor. A recovering acceptor therefore learns of every vote that may be
+//! counted.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
     ApplyLayoutRequest, Ballot, ChangeBlocker, KeyspaceCoverage, LayoutReply, LayoutRequest,
     Message, ProposedLayout, QuorumTimeout, Rejection, ReplicaRequest, RequestId, Response,
-    VoterState, last_region_text,
+    VoterState, last_region_message,
 };
 use quorate_ring::{Layout, NodeId, PartitionLossCounts};
 
 use crate::cluster::layouts::LayoutView;
-use crate::cluster::placement::Placement;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{LocalMessage, NodeContext};
 use crate::feature_levels::newest;
@@ -42,7 +41,7 @@ use crate::membership::next_layout::LayoutJob;
 use crate::permissions::Permission;
 use crate::time::Time;
 
-/// The maximum number of rounds of one proposer.
+/// The maximum number of rounds per proposal.
 const ROUNDS_MAX: u32 = 16;
 /// The maximum number of layout changes in progress, unless a node is declared dead. Each of them
 /// slows down writes, because a write needs a quorum in every live layout.
@@ -61,13 +60,13 @@ pub(crate) struct Proposer {
     /// The acceptors: the nodes of the previous layout, or all remaining nodes if no majority of
     /// them is left.
     acceptors: BTreeSet<NodeId>,
-    /// How many acceptors have to agree: a majority, or all remaining nodes.
+    /// The number of acceptors that must agree: a majority, or all remaining nodes.
     needed: usize,
-    /// If all remaining nodes choose: the other nodes of the new layout. A majority may have chosen
-    /// a layout before it was lost, and a joining node may be the only one that knows it. So each
-    /// of these nodes must first say that it knows no later layout.
+    /// When all remaining nodes are acceptors, the other nodes of the new layout. A majority may
+    /// have chosen a layout before it was lost, and a joining node may be the only one that knows
+    /// it, so each witness must first confirm that it knows no later layout.
     witnesses: BTreeSet<NodeId>,
-    /// The witnesses that have said so.
+    /// The witnesses that have sent this confirmation.
     witnesses_responded: BTreeSet<NodeId>,
     ballot: Ballot,
     rounds: u32,
@@ -75,30 +74,30 @@ pub(crate) struct Proposer {
     proposed: Option<ProposedLayout>,
     /// The participants that have promised, or accepted, in this round.
     agreed: BTreeSet<NodeId>,
-    /// Those of them that may have forgotten an earlier vote.
+    /// The nodes in `agreed` that may have forgotten an earlier vote.
     unrecovered: BTreeSet<NodeId>,
-    /// Whether the operator has declared nodes dead, and accepts a loss.
+    /// Whether the operator has declared nodes dead, and accepts data loss.
     is_forced: bool,
-    /// Whether any round has asked the acceptors to accept a layout.
+    /// Whether any round has sent an `Accept`.
     has_proposed: bool,
     /// The nodes that will not agree in this round.
     lost: BTreeSet<NodeId>,
-    /// Whether one of the lost nodes rejected only because it does not use the latest layout yet.
-    /// It will soon, because it just has to write the layout to disk. So another round may succeed.
+    /// Whether a node in `lost` rejected only because it has yet to persist the latest layout. It
+    /// soon will, so another round may succeed.
     is_too_early: bool,
     /// The proposal that was accepted in the highest earlier round.
     highest_accepted: Option<(Ballot, ProposedLayout)>,
     /// When the client's request times out.
     deadline: Time,
-    /// Whether the chosen layout is the wanted one. `None` until a layout is chosen. The client
-    /// gets its response when this node uses the chosen layout.
+    /// Whether the chosen layout is the wanted one, or `None` until a layout is chosen. The client
+    /// receives its response once this node uses the chosen layout.
     chosen: Option<bool>,
 }
 
 /// The proposer's next step.
 enum ProposerAction {
     Wait,
-    /// Ask the acceptors to accept a layout.
+    /// Send `Accept` to the acceptors.
     Propose,
     /// A layout is chosen.
     Chosen,
@@ -116,8 +115,8 @@ impl Proposer {
         accept_loss: bool,
         attempt: u64,
     ) -> Self {
-        let previous_nodes = known.newest().nodes().iter().map(|n| n.id);
-        let previous_nodes: BTreeSet<NodeId> = previous_nodes.collect();
+        let previous_nodes: BTreeSet<NodeId> =
+            known.newest().nodes().iter().map(|n| n.id).collect();
         let mut witnesses = BTreeSet::new();
         let raises_level = wanted.layout.feature_level() > known.newest().feature_level();
         let (acceptors, needed) = if raises_level {
@@ -126,10 +125,10 @@ impl Proposer {
             (all, needed)
         } else if has_lost_majority(&previous_nodes, &wanted.dead) {
             let all: BTreeSet<NodeId> = known.nodes().into_iter().collect();
-            let left = &all - &wanted.dead;
+            let remaining = &all - &wanted.dead;
             let new = wanted.layout.nodes().iter().map(|n| n.id);
-            witnesses.extend(new.filter(|n| !left.contains(n)));
-            (left.clone(), left.len())
+            witnesses.extend(new.filter(|n| !remaining.contains(n)));
+            (remaining.clone(), remaining.len())
         } else {
             (previous_nodes.clone(), previous_nodes.len() / 2 + 1)
         };
@@ -156,12 +155,12 @@ impl Proposer {
         }
     }
 
-    /// Whether a majority may have chosen this accepted proposal. If so, this proposer must adopt
-    /// it.
+    /// Whether a majority may have chosen this accepted proposal, in which case this proposer must
+    /// adopt it.
     ///
-    /// If no majority is left, all remaining nodes are asked. If none of them knows that the
-    /// proposal was chosen, no node knows it. So this proposer need not adopt a proposal that was
-    /// made before the majority was lost. Such a proposal may even contain nodes that are dead now.
+    /// If no majority is left, all remaining nodes are queried. If none of them knows that the
+    /// proposal was chosen, no live node does, so a proposal from before the loss of the majority
+    /// need not be adopted. It may even contain nodes that are now dead.
     fn may_be_chosen(&self, accepted: &ProposedLayout) -> bool {
         !has_lost_majority(&self.previous_nodes, &self.wanted.dead)
             || has_lost_majority(&self.previous_nodes, &accepted.dead)
@@ -173,10 +172,10 @@ impl Proposer {
         self.acceptors.iter().copied().chain([self.me]).collect()
     }
 
-    /// How many of these participants have a vote that counts in an ordinary change.
+    /// Counts the recovered acceptors among `voters`. Only their votes count in an unforced change.
     fn count_recovered(&self, voters: &BTreeSet<NodeId>) -> usize {
-        let acceptors = voters.intersection(&self.acceptors);
-        acceptors
+        voters
+            .intersection(&self.acceptors)
             .filter(|node| !self.unrecovered.contains(node))
             .count()
     }
@@ -196,7 +195,7 @@ impl Proposer {
         }
     }
 
-    fn next(&self) -> ProposerAction {
+    fn next_action(&self) -> ProposerAction {
         if self.chosen.is_some() {
             return ProposerAction::Wait;
         }
@@ -212,11 +211,11 @@ impl Proposer {
                 Some(_) => ProposerAction::Chosen,
             };
         }
-        let left = &self.participants() - &self.lost;
+        let remaining = &self.participants() - &self.lost;
         let may_retry = self.is_too_early && self.rounds < ROUNDS_MAX;
-        // A retry waits for the remaining nodes first. This also gives the disks of all nodes time
-        // before the next round.
-        if self.is_quorum(&left) || (may_retry && left.len() > self.agreed.len()) {
+        // Wait for the remaining nodes before retrying. This also gives all nodes time to persist
+        // the layout before the next round.
+        if self.is_quorum(&remaining) || (may_retry && remaining.len() > self.agreed.len()) {
             ProposerAction::Wait
         } else if may_retry {
             ProposerAction::Retry
@@ -225,7 +224,7 @@ impl Proposer {
         }
     }
 
-    /// A node is unreachable, or does not agree. This changes nothing if it has agreed before.
+    /// Records that a node is unreachable or has rejected. Has no effect if it has already agreed.
     pub(crate) fn mark_lost(&mut self, node: NodeId) {
         let is_awaited = |all: &BTreeSet<NodeId>, responders: &BTreeSet<NodeId>| {
             all.contains(&node) && !responders.contains(&node)
@@ -237,12 +236,16 @@ impl Proposer {
         }
     }
 
-    /// The response if too few acceptors can vote. It names those that have not recovered.
-    fn failure(&self, cx: &NodeContext) -> Response {
+    /// Builds the response for too few votes, naming any unrecovered acceptors.
+    fn failure_response(&self, cx: &NodeContext) -> Response {
         if self.has_proposed || self.unrecovered.is_empty() || self.is_forced {
-            return self.without_quorum(QuorumFailure::Unreachable);
+            return self.no_quorum_response(QuorumFailure::Unreachable);
         }
-        let names = Vec::from_iter(self.unrecovered.iter().map(|node| cx.name_of(*node)));
+        let names: Vec<_> = self
+            .unrecovered
+            .iter()
+            .map(|node| cx.name_of(*node))
+            .collect();
         Response::Rejected(Rejection::blocked(
             ChangeBlocker::MissingVoters,
             format!(
@@ -254,9 +257,9 @@ impl Proposer {
         ))
     }
 
-    /// The response if the vote has failed. Its outcome is unknown, because some nodes may have
+    /// Builds the response for a failed vote. The outcome is unknown, because some nodes may have
     /// accepted the layout.
-    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Response {
+    pub(crate) fn no_quorum_response(&self, failure: QuorumFailure) -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: self.needed as u32,
             responded: self.count_recovered(&self.agreed) as u32,
@@ -268,7 +271,7 @@ impl Proposer {
     }
 }
 
-/// Whether no majority of these nodes is left without the dead ones.
+/// Whether the `nodes` that are not `dead` fall short of a majority.
 fn has_lost_majority(nodes: &BTreeSet<NodeId>, dead: &BTreeSet<NodeId>) -> bool {
     nodes.difference(dead).count() <= nodes.len() / 2
 }
@@ -290,25 +293,27 @@ impl Membership {
     ) {
         proposal.deadline = deadline;
         self.proposals.insert(id, proposal);
-        let round = self.promised.as_ref().map_or(0, |p| p.promised.round);
-        let round = round.saturating_add(1).min(ROUND_MAX);
+        let promised_round = self
+            .promised
+            .as_ref()
+            .map_or(0, |promise| promise.promised.round);
+        let round = promised_round.saturating_add(1).min(ROUND_MAX);
         self.prepare(cx, id, round);
     }
 
-    /// Ends a proposal. The client's request gets this response.
+    /// Removes a proposal, and queues the response to its client.
     fn end_proposal(&mut self, id: RequestId, response: Response) {
         self.proposals.remove(&id);
         self.ended_proposals.push((id, response));
     }
 
-    /// The request of this proposal has timed out. Returns its response.
-    pub(crate) fn time_out(&mut self, id: RequestId) -> Option<Response> {
+    /// Removes a proposal whose request has timed out, and returns its response.
+    pub(crate) fn on_proposal_timeout(&mut self, id: RequestId) -> Option<Response> {
         let proposal = self.proposals.remove(&id)?;
-        Some(proposal.without_quorum(QuorumFailure::TimedOut))
+        Some(proposal.no_quorum_response(QuorumFailure::TimedOut))
     }
 
-    /// Checks whether the layout that a client applies may be chosen. Returns the state of its
-    /// proposer.
+    /// Validates a client's request to apply a layout, and creates its proposer.
     pub(crate) fn check_apply(
         &self,
         cx: &NodeContext,
@@ -329,12 +334,12 @@ impl Membership {
                 ),
             ));
         }
-        // The limit does not apply to a change that ends a stall: it declares nodes dead, or it
-        // keeps the last region of a bucket.
+        // The limit does not apply to a change that unblocks a stalled one, by declaring nodes dead
+        // or by keeping a bucket's last region.
         let ends_stall = !apply.dead.is_empty()
             || !cx
                 .buckets
-                .names_with(KeyspaceCoverage::LastRegionRetiring)
+                .bucket_names_with_coverage(KeyspaceCoverage::LastRegionRetiring)
                 .is_empty();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
             return Err(Rejection::blocked(
@@ -359,8 +364,11 @@ impl Membership {
                 "cannot declare node {node} dead: not in the layout"
             )));
         }
-        let is_gone = |n: &NodeId| dead.contains(n) || known.is_dead(*n);
-        if let Some(node) = layout.nodes().iter().find(|n| is_gone(&n.id)) {
+        if let Some(node) = layout
+            .nodes()
+            .iter()
+            .find(|node| dead.contains(&node.id) || known.is_dead(node.id))
+        {
             return Err(Rejection::InvalidArgument(format!(
                 "dead node {} cannot be in the new layout; add it again after the change completes",
                 node.id
@@ -373,18 +381,19 @@ impl Membership {
         let wanted = ProposedLayout { layout, dead };
         self.check_last_regions(cx, &wanted, apply.override_buckets && apply.accept_loss)?;
         let proposer = Proposer::new(cx.config.me, wanted, known, apply.accept_loss, attempt);
-        let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
+        let acceptors = proposer.acceptors.len();
+        let total = proposer.previous_nodes.len();
         if acceptors == 0 {
             return Err(Rejection::InvalidArgument(
                 "cannot remove every node: all data would be lost; create a new cluster".to_owned(),
             ));
         }
-        let left = proposer.previous_nodes.difference(&apply.dead).count();
-        if left <= all / 2 && !apply.accept_loss {
+        let remaining = proposer.previous_nodes.difference(&apply.dead).count();
+        if remaining <= total / 2 && !apply.accept_loss {
             return Err(Rejection::blocked(
                 ChangeBlocker::DataLoss,
                 format!(
-                    "no majority would remain ({left} of {all} nodes): risk of conflicting \
+                    "no majority would remain ({remaining} of {total} nodes): risk of conflicting \
                      layouts"
                 ),
             ));
@@ -410,38 +419,39 @@ impl Membership {
             return Ok(());
         }
         let gone: BTreeSet<NodeId> = known
-            .writing()
+            .live_layouts()
             .flat_map(Layout::nodes)
-            .map(|n| n.id)
+            .map(|node| node.id)
+            .filter(|node| dead.contains(node) || known.is_dead(*node))
             .collect();
-        let gone = gone
-            .into_iter()
-            .filter(|n| dead.contains(n) || known.is_dead(*n));
-        let gone = gone.collect();
-        let mut most = PartitionLossCounts::default();
+        let mut worst = PartitionLossCounts::default();
         for placement in cx.buckets.placements_in_use() {
-            for layout in known.writing() {
+            for layout in known.live_layouts() {
                 let losses = placement.losses(layout, &gone);
-                most.gone = most.gone.max(losses.gone);
-                most.uncertain = most.uncertain.max(losses.uncertain);
+                worst.gone = worst.gone.max(losses.gone);
+                worst.uncertain = worst.uncertain.max(losses.uncertain);
             }
         }
-        if most.is_none() {
+        if worst.is_none() {
             return Ok(());
         }
-        let loses = |of: &Placement| known.writing().any(|l| !of.losses(l, &gone).is_none());
+        let buckets = cx.buckets.bucket_names_where(|placement| {
+            known
+                .live_layouts()
+                .any(|layout| !placement.losses(layout, &gone).is_none())
+        });
         Err(Rejection::blocked(
             ChangeBlocker::DataLoss,
             format!(
-                "acknowledged writes may be lost: {most} (affected buckets include '{}')",
-                cx.buckets.names_where(loses).join("', '")
+                "acknowledged writes may be lost: {worst} (affected buckets include '{}')",
+                buckets.join("', '")
             ),
         ))
     }
 
-    /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
-    /// `is_overridden` exempts all keyspaces but `default`, which every bucket creation reads.
-    /// Also checks that this node could use the layout at once.
+    /// Checks that a layout does not remove any bucket's last region, unless the nodes there are
+    /// dead. `is_overridden` exempts all keyspaces except `default`, which every bucket creation
+    /// reads. Also checks that this node could adopt the layout immediately.
     fn check_last_regions(
         &self,
         cx: &NodeContext,
@@ -449,11 +459,11 @@ impl Membership {
         is_overridden: bool,
     ) -> Result<(), Rejection> {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
-        let is_leaving =
-            |of: &Placement| live.coverage(of.keyspace()) == KeyspaceCoverage::LastRegionRetiring;
-        let buckets = cx.buckets.names_where(is_leaving);
+        let buckets = cx.buckets.bucket_names_where(|placement| {
+            live.coverage(placement.keyspace()) == KeyspaceCoverage::LastRegionRetiring
+        });
         if live.coverage(cx.buckets.default_keyspace()) == KeyspaceCoverage::LastRegionRetiring {
-            return Err(Rejection::InvalidArgument(last_region_text(buckets)));
+            return Err(Rejection::InvalidArgument(last_region_message(buckets)));
         }
         if !buckets.is_empty() && !is_overridden {
             return Err(Rejection::blocked(
@@ -465,8 +475,8 @@ impl Membership {
                 ),
             ));
         }
-        let then = LayoutView::only(wanted.layout.clone());
-        if self.is_cleaning_up_for(cx, &then) {
+        let target = LayoutView::single(wanted.layout.clone());
+        if self.is_cleaning_up_for(cx, &target) {
             return Err(Rejection::Conflict(
                 "cleanup in progress: the new layout assigns partitions that this node is still \
                  deleting; retry later"
@@ -476,7 +486,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Begins a round.
+    /// Begins a round by sending `Prepare`.
     fn prepare(&mut self, cx: &mut NodeContext, id: RequestId, round: u64) {
         let Some(proposer) = self.proposer(id) else {
             return;
@@ -496,21 +506,15 @@ impl Membership {
 
     /// Sends a request to all participants, and a `Prepare` to the witnesses too.
     fn send_to_acceptors(&mut self, cx: &mut NodeContext, id: RequestId, message: LayoutRequest) {
-        let Some(deadline) = self.proposer(id).map(|proposal| proposal.deadline) else {
+        let Some(proposer) = self.proposer(id) else {
             return;
         };
-        let asks_all = matches!(message, LayoutRequest::Prepare(..));
-        let Some(asked_of) = self.proposer(id).map(|c| {
-            if asks_all {
-                &c.participants() | &c.witnesses
-            } else {
-                c.participants()
-            }
-        }) else {
-            return;
-        };
-        let header = cx.header(deadline);
-        for node in asked_of {
+        let mut recipients = proposer.participants();
+        if matches!(message, LayoutRequest::Prepare(..)) {
+            recipients.extend(&proposer.witnesses);
+        }
+        let header = cx.header(proposer.deadline);
+        for node in recipients {
             let request = ReplicaRequest::Layout(Box::new(message.clone()));
             if node == cx.config.me {
                 cx.enqueue(LocalMessage::Request(id, request));
@@ -565,9 +569,8 @@ impl Membership {
                 {
                     proposer.highest_accepted = Some((ballot, proposed));
                 }
-                // A witness may have left the cluster earlier, and not know yet that its last
-                // layout is retired. It then promises like an acceptor, but its promise does not
-                // count.
+                // A witness may have left the cluster earlier without learning that its last layout
+                // has retired. It then promises like an acceptor, but its promise does not count.
                 if is_witness {
                     proposer.witnesses_responded.insert(from);
                 } else {
@@ -579,29 +582,29 @@ impl Membership {
             {
                 proposer.count_vote(from, voter);
             }
-            LayoutReply::Rejected(by) if by > proposer.ballot => {
+            LayoutReply::Rejected(higher) if higher > proposer.ballot => {
                 if proposer.rounds >= ROUNDS_MAX {
-                    let response = proposer.without_quorum(QuorumFailure::Unreachable);
+                    let response = proposer.no_quorum_response(QuorumFailure::Unreachable);
                     return self.end_proposal(id, response);
                 }
-                let round = by.round.saturating_add(1).min(ROUND_MAX);
+                let round = higher.round.saturating_add(1).min(ROUND_MAX);
                 return self.prepare(cx, id, round);
             }
             LayoutReply::State(received) => {
                 let version = proposer.wanted.layout.version();
                 if received.newest().version() >= version && proposer.chosen.is_none() {
                     if received.current.version() > version {
-                        // A later layout has replaced the one of this version. So it is not known
-                        // any more whose proposal was chosen.
-                        let response = proposer.without_quorum(QuorumFailure::Unreachable);
+                        // A later layout has already replaced this version, so it is no longer
+                        // known whose proposal was chosen.
+                        let response = proposer.no_quorum_response(QuorumFailure::Unreachable);
                         return self.end_proposal(id, response);
                     }
                     // Another proposer has finished the vote. The chosen layout may still be the
                     // wanted one, if that proposer adopted it from an earlier round.
                     let mut changes = received.changes.iter().map(|change| &change.chosen);
-                    let is_mine = changes.any(|chosen| *chosen == proposer.wanted);
-                    proposer.chosen = Some(is_mine || received.current == proposer.wanted.layout);
-                    return self.respond_to_applied(cx);
+                    let is_wanted = changes.any(|chosen| *chosen == proposer.wanted);
+                    proposer.chosen = Some(is_wanted || received.current == proposer.wanted.layout);
+                    return self.respond_to_decided_proposals(cx);
                 }
                 proposer.is_too_early |= received.newest().version() + 1 == version;
                 if is_witness {
@@ -615,7 +618,7 @@ impl Membership {
         self.advance_proposer(cx, id);
     }
 
-    /// A node became unreachable, so it will not vote.
+    /// Counts an unreachable node as a missing vote in all proposals.
     pub(crate) fn on_node_lost(&mut self, cx: &mut NodeContext, node: NodeId) {
         let ids: Vec<RequestId> = self.proposals.keys().copied().collect();
         for id in ids {
@@ -623,7 +626,7 @@ impl Membership {
         }
     }
 
-    /// A node will not vote on this proposal.
+    /// Records that a node will not vote on this proposal.
     pub(crate) fn on_no_vote(&mut self, cx: &mut NodeContext, from: NodeId, id: RequestId) {
         if let Some(proposer) = self.proposer(id) {
             proposer.mark_lost(from);
@@ -631,27 +634,27 @@ impl Membership {
         }
     }
 
-    /// Does what a proposer has to do next.
+    /// Executes a proposer's next action.
     pub(crate) fn advance_proposer(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(proposer) = self.proposer(id) else {
             return;
         };
-        match proposer.next() {
+        match proposer.next_action() {
             ProposerAction::Wait => {}
             ProposerAction::Retry => {
                 let round = proposer.ballot.round.saturating_add(1).min(ROUND_MAX);
                 self.prepare(cx, id, round);
             }
             ProposerAction::Fail => {
-                let response = proposer.failure(cx);
+                let response = proposer.failure_response(cx);
                 self.end_proposal(id, response);
             }
             ProposerAction::Propose => {
-                let before = proposer
+                let adopted = proposer
                     .highest_accepted
                     .take()
                     .map(|(_, proposed)| proposed);
-                let proposed = before.unwrap_or_else(|| proposer.wanted.clone());
+                let proposed = adopted.unwrap_or_else(|| proposer.wanted.clone());
                 proposer.proposed = Some(proposed.clone());
                 proposer.has_proposed = true;
                 proposer.agreed.clear();
@@ -674,23 +677,27 @@ impl Membership {
                     }
                     self.merge_layouts(cx, &known);
                 }
-                self.respond_to_applied(cx);
+                self.respond_to_decided_proposals(cx);
             }
         }
     }
 
-    /// Responds to the clients that applied a layout, once this node uses the layout that was
-    /// chosen. By then, it is on disk here.
-    pub(crate) fn respond_to_applied(&mut self, cx: &mut NodeContext) {
-        let known = cx.layouts.version();
-        let proposals = self.proposals.iter();
-        let done: Vec<(RequestId, Response)> = proposals
+    /// Responds to the clients that applied a layout, once the chosen layout is durable and in use
+    /// on this node.
+    pub(crate) fn respond_to_decided_proposals(&mut self, cx: &mut NodeContext) {
+        let version_in_use = cx.layouts.version();
+        let done: Vec<(RequestId, Response)> = self
+            .proposals
+            .iter()
             .filter_map(|(id, proposer)| {
                 let version = proposer.wanted.layout.version();
-                if proposer.chosen.filter(|_| version <= known)? {
+                if version > version_in_use {
+                    return None;
+                }
+                if proposer.chosen? {
                     Some((*id, Response::Applied(version)))
                 } else {
-                    Some((*id, overtaken(version)))
+                    Some((*id, version_conflict(version)))
                 }
             })
             .collect();
@@ -729,7 +736,7 @@ fn check_upgrade(
 }
 
 /// The response if another layout was chosen.
-fn overtaken(version: u64) -> Response {
+fn version_conflict(version: u64) -> Response {
     Response::Rejected(Rejection::blocked(
         ChangeBlocker::StaleLayout,
         format!("layout version conflict: version {version} was applied concurrently"),
@@ -741,21 +748,21 @@ mod tests {
     use quorate_ring::{ClusterId, LayoutSpec};
 
     use super::*;
-    use crate::cluster::layouts::specs;
+    use crate::cluster::layouts::node_specs;
 
-    /// Two of three nodes are lost. Before that, a layout with them was accepted here, but not
-    /// chosen. If the remaining node adopted it, it would wait for the dead nodes for ever.
+    /// Two of three nodes are lost, after a layout that includes them was accepted here but not
+    /// chosen. If the survivor adopted it, it would wait for the dead nodes forever.
     #[test]
     fn survivors_adopt_no_layout_that_needs_dead_nodes() {
-        let current = Layout::first(ClusterId(1), LayoutSpec::new(1, specs([0, 1, 2])));
-        let current = current.expect("a sound layout");
+        let current = Layout::first(ClusterId(1), LayoutSpec::new(1, node_specs([0, 1, 2])))
+            .expect("a sound layout");
         let proposed = |ids: &[u64], dead: &[u64]| ProposedLayout {
             layout: current
-                .next(specs(ids.iter().copied()))
+                .next(node_specs(ids.iter().copied()))
                 .expect("a sound layout"),
             dead: dead.iter().copied().map(NodeId).collect(),
         };
-        let known = LayoutView::only(current.clone());
+        let known = LayoutView::single(current.clone());
         let usual = Proposer::new(NodeId(0), proposed(&[0, 1, 3], &[2]), &known, false, 1);
         let forced = Proposer::new(NodeId(0), proposed(&[0, 3, 4], &[1, 2]), &known, true, 1);
         assert_eq!((usual.acceptors.len(), usual.needed), (3, 2));

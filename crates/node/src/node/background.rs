@@ -1,5 +1,5 @@
-//! Runs the class of background work that `context::scheduler` selects. The work of a class is that
-//! of its workers and of its queued jobs.
+//! Runs the class of background work that `context::scheduler` selects. A class's work consists of
+//! its workers and its queued jobs.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::context::scheduler::Worker;
 use crate::node::Node;
 use crate::time::Time;
 
-/// Borrows all workers of a node, each with its class, and with whether it may run.
+/// Borrows the node's workers that may currently run, each paired with its class.
 macro_rules! workers {
     ($node:ident $(, $mut:tt)?) => {{
         let maintains = $node.cx.is_maintaining();
@@ -37,16 +37,18 @@ impl NodeContext {
 }
 
 impl Node {
-    /// For each worker and job: its class, and when the scheduler allows its next step.
+    /// Returns the class of each worker and job, and the time at which the scheduler allows its
+    /// next step.
     pub(super) fn next_steps(&self) -> impl Iterator<Item = (WorkClass, Time)> {
         let cx = &self.cx;
-        let workers = workers!(self).filter_map(|(class, one)| Some((class, one.due_at(cx)?)));
-        let all = workers.chain(cx.jobs.due());
-        all.map(|(class, at)| (class, at.max(cx.scheduler.ready_at(class))))
+        let workers =
+            workers!(self).filter_map(|(class, worker)| Some((class, worker.due_at(cx)?)));
+        let all = workers.chain(cx.jobs.due_times());
+        all.map(|(class, due_at)| (class, due_at.max(cx.scheduler.ready_at(class))))
     }
 
-    /// Does one step of one class, if any is due.
-    pub(super) fn on_background(&mut self) {
+    /// Runs one step of one class, if any is due.
+    pub(super) fn run_background_step(&mut self) {
         let now = self.cx.now;
         for waiter in self.cx.jobs.drop_expired(now) {
             self.cx
@@ -55,41 +57,43 @@ impl Node {
         if self.cx.replica.check_backlog().is_err() {
             self.cx.jobs.back_off(now);
         }
-        let due = self.next_steps().filter(|(_, at)| *at <= now);
-        let due = due.map(|(class, _)| class).collect();
+        let due = self
+            .next_steps()
+            .filter(|(_, at)| *at <= now)
+            .map(|(class, _)| class)
+            .collect();
         let pause = self.cx.config.limits.slice_pause;
         let Some(class) = self.cx.scheduler.begin_step(now, due, pause) else {
             return;
         };
         self.run_slice(class);
-        for (of, worker) in workers!(self, mut) {
-            if of == class && worker.due_at(&self.cx).is_some_and(|at| at <= now) {
+        for (worker_class, worker) in workers!(self, mut) {
+            if worker_class == class && worker.due_at(&self.cx).is_some_and(|at| at <= now) {
                 worker.step(&mut self.cx);
             }
         }
     }
 
-    /// Tells the node how long it took to handle the last [`Input::Wake`](crate::Input::Wake).
-    /// Background work pauses in proportion. Without this call, the node assumes half a
-    /// millisecond.
-    pub fn wake_took(&mut self, took: Duration) {
+    /// Reports how long the last [`Input::Wake`](crate::Input::Wake) took to handle. Background
+    /// work pauses in proportion. Without this call, the node assumes half a millisecond.
+    pub fn record_wake_duration(&mut self, took: Duration) {
         self.cx.scheduler.end_step(took);
     }
 
-    /// Gives the node a sample of its queueing delay: the time from the arrival of an input until
-    /// the end of its iteration. Background work slows down while the delay is high.
+    /// Reports a sample of the queueing delay: the time from an input's arrival to the end of its
+    /// event loop iteration. Background work slows down while the delay is high.
     pub fn note_queueing_delay(&mut self, delay: Duration) {
         self.cx.scheduler.note_delay(self.cx.now, delay);
     }
 
-    /// Tells the node that requests wait in a queue, or are shed. For the next seconds, it defers
-    /// the background work that [can wait](WorkClass::is_deferrable).
+    /// Reports that requests are being queued or shed. For the next few seconds, the node postpones
+    /// [deferrable](WorkClass::is_deferrable) background work.
     pub fn note_overload(&mut self) {
         self.cx.scheduler.note_overload(self.cx.now);
     }
 
-    /// Whether the node runs a backlog of such work although it is overloaded. That work has waited
-    /// too long, or the disk is short of room.
+    /// Whether the node is running a backlog of deferrable work despite being overloaded, because
+    /// that work is overdue or disk space is low.
     #[must_use]
     pub fn runs_deferred_work(&self) -> bool {
         self.cx.scheduler.runs_deferred_work(self.cx.now)
@@ -101,9 +105,10 @@ impl Node {
         self.cx.scheduler.share_percent()
     }
 
-    /// The time that a class of work has taken since the start, according to [`Node::wake_took`].
+    /// The total time spent on a class of work since startup, as reported by
+    /// [`Node::record_wake_duration`].
     #[must_use]
     pub fn background_time(&self, class: WorkClass) -> Duration {
-        self.cx.scheduler.spent(class)
+        self.cx.scheduler.time_spent(class)
     }
 }

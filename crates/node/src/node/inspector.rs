@@ -1,4 +1,4 @@
-//! The state of a node that only tests and the simulator's checks read.
+//! Accessors for internal node state, used only by tests and the simulator's checks.
 
 use std::ops::Deref;
 
@@ -13,14 +13,14 @@ use crate::context::jobs::Job;
 use crate::context::scheduler::Worker as _;
 use crate::node::Node;
 use crate::permissions::Permission;
-use crate::replica::merkle::hashes::is_own_bucket;
+use crate::replica::merkle::hashes::is_internal_bucket;
 
 /// A read-only view of a [`Node`], for tests and the simulator. A driver needs none of its methods.
 /// Some of them read the disk without a prefetch.
 pub struct Inspector<'a>(&'a Node);
 
 impl Node {
-    /// Shows the internal state of this node to a test or to the simulator.
+    /// Returns a read-only view of this node's internal state, for tests and the simulator.
     #[must_use]
     pub fn inspect(&self) -> Inspector<'_> {
         Inspector(self)
@@ -36,39 +36,39 @@ impl Deref for Inspector<'_> {
 }
 
 impl Inspector<'_> {
-    /// The table of buckets.
+    /// Returns all entries of the bucket table.
     #[must_use]
     pub fn buckets(&self) -> Vec<BucketEntry> {
         self.cx.buckets.entries()
     }
 
-    /// The row of the Paxos acceptor of a linearizable vnode.
+    /// Returns the persisted Paxos acceptor state of a linearizable vnode.
     #[must_use]
     pub fn acceptor_row(&self, vnode: VnodeId) -> Option<AcceptorRow> {
         self.cx.replica.acceptor_row(vnode).cloned()
     }
 
-    /// The number of entries in the logs of all acceptors.
+    /// The total number of entries in all acceptor logs.
     #[must_use]
     pub fn log_entries(&self) -> usize {
         let rows = self.cx.replica.acceptor_rows();
         rows.map(|(_, row)| row.accepted.log.len()).sum()
     }
 
-    /// Whether no work is under way or scheduled. Scheduled maintenance and the next comparison of
-    /// bucket tables do not count.
+    /// Whether no work is in progress or scheduled, ignoring periodic maintenance and the next
+    /// bucket table comparison.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()
-            && self.cx.has_no_local()
+            && self.cx.is_local_queue_empty()
             && self.cx.jobs.queue.is_empty()
             && self.cx.parked.len() == 0
             && self.sweeper.is_idle()
             && self.handoff.due_at(&self.cx).is_none()
     }
 
-    /// Whether enough other nodes have reported the commit number that they remember of this node.
-    /// Only then does it know whether its disk was rolled back (rule R2).
+    /// Whether enough peers have reported the commit number that they remember for this node. Only
+    /// then does it know whether its disk was rolled back (rule R2).
     #[must_use]
     pub fn is_verified(&self) -> bool {
         self.cx.may(Permission::VoteOnMissingValues)
@@ -88,18 +88,18 @@ impl Inspector<'_> {
         self.cx.replica.commit_report().number
     }
 
-    /// The highest commit number that this node remembers of another node.
+    /// The highest commit number that this node remembers for another node.
     #[must_use]
     pub fn commits_known_of(&self, node: NodeId) -> u64 {
         self.cx.replica.commits_known_of(node)
     }
 
-    /// The dots that this node has seen for a key, in one generation of its bucket. If a copy of
-    /// such a value arrives late, the node rejects it.
+    /// Returns the dots that this node has seen for a key, in one generation of its bucket. The
+    /// node rejects a late duplicate of any such value.
     ///
     /// # Errors
-    /// If they cannot be read.
-    pub fn seen_of(
+    /// If the dots cannot be read.
+    pub fn seen_dots(
         &self,
         bucket: &str,
         generation: u32,
@@ -120,7 +120,8 @@ impl Inspector<'_> {
         self.stored_in(bucket, generation, key)
     }
 
-    /// The same for a given generation of the bucket. It uses the bucket's current keyspace.
+    /// Like [`Inspector::stored`], for a given bucket generation. It uses the bucket's current
+    /// keyspace.
     #[must_use]
     pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
@@ -138,7 +139,12 @@ impl Inspector<'_> {
 
     /// The hints that this node holds for a key, as one encoded record. `None` if there are none.
     #[must_use]
-    pub fn hinted_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
+    pub fn hinted_record_in_generation(
+        &self,
+        bucket: &str,
+        generation: u32,
+        key: &str,
+    ) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
         let hint_targets = self.cx.replica.hint_targets();
         let bucket = quorate_protocol::BucketId::new(bucket, generation);
@@ -157,8 +163,8 @@ impl Inspector<'_> {
         self.cx.replica.is_corrupt(target.vnode, target.id, key) != Ok(false)
     }
 
-    /// The number of vnodes of this node that may lack data. They recover after a loss of state,
-    /// are being bootstrapped, or have a corrupt dot clock.
+    /// The number of local vnodes that may lack data, because they are recovering from state loss,
+    /// are bootstrapping, or have a corrupt dot clock.
     #[must_use]
     pub fn incomplete_vnodes(&self) -> usize {
         self.count_incomplete(|_| true)
@@ -175,37 +181,41 @@ impl Inspector<'_> {
         self.cx.keys_held()
     }
 
-    /// The same number, but counted anew from the entries of all Merkle trees on disk.
+    /// Like [`Inspector::keys_held`], but recounted from the Merkle tree entries on disk.
     #[must_use]
     pub fn keys_stored(&self) -> Option<u64> {
         let mut keys = 0;
         for vnode in self.cx.own_vnodes() {
-            let is_counted = |bucket| !is_own_bucket(bucket);
-            keys += self.cx.replica.count_stored_keys(vnode, is_counted).ok()?;
+            keys += self
+                .cx
+                .replica
+                .count_stored_keys(vnode, |bucket| !is_internal_bucket(bucket))
+                .ok()?;
         }
         Some(keys)
     }
 
-    /// Describes what is wrong with this node's wall clock, as a sentence without its full stop.
-    /// `None` if nothing is wrong.
+    /// Describes the problem with this node's wall clock, if any, as a sentence without a final
+    /// period.
     #[must_use]
     pub fn clock_fault(&self) -> Option<String> {
         self.cx.clock_fault()
     }
 
-    /// The disk space of expired values that wait for confirmation. `None` if there is none.
+    /// The disk space used by expired values that await confirmation, or `None` if there are none.
     #[must_use]
     pub fn expired_space(&self) -> Option<ExpiredDataUsage> {
         self.0.expired_space()
     }
 
-    /// Whether the node defers background work, because it is overloaded.
+    /// Whether the node is deferring background work because it is overloaded.
     #[must_use]
     pub fn defers_work(&self) -> bool {
-        self.cx.scheduler.defers(self.cx.now)
+        self.cx.scheduler.is_deferring(self.cx.now)
     }
 
-    /// Whether a step that handles tombstones has prefetched its rows, and waits for the scheduler.
+    /// Whether a step that handles tombstones has prefetched its rows and is waiting for the
+    /// scheduler.
     #[must_use]
     pub fn has_prefetched_tombstones(&self) -> bool {
         let has_tombstones = |job: &Job| match job {
@@ -216,45 +226,46 @@ impl Inspector<'_> {
         let mut jobs = self.cx.jobs.queue.iter();
         self.gc.has_prefetched()
             || self.expired_data.has_prefetched()
-            || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
+            || jobs.any(|queued| has_tombstones(&queued.job) && queued.prefetch.is_done())
     }
 
-    /// Describes pending maintenance. Without new faults or writes, it must eventually be empty.
+    /// Describes pending maintenance. Without new faults or writes, the result must eventually be
+    /// empty.
     #[must_use]
-    pub fn maintenance_left(&self) -> String {
-        let mut left = Vec::new();
+    pub fn pending_maintenance(&self) -> String {
+        let mut pending = Vec::new();
         let keys = self.cx.all_keys_with_tombstones();
         if keys > 0 {
-            left.push(format!("tombstone GC pending for {keys} keys"));
+            pending.push(format!("tombstone GC pending for {keys} keys"));
         }
         if !self.membership.cleanups().is_empty() {
-            left.push(format!(
+            pending.push(format!(
                 "cleanup pending in {:?}",
                 self.membership.cleanups()
             ));
         }
-        if self.cx.replica.keys_to_check() > 0 {
-            left.push(format!(
+        if self.cx.replica.check_queue_len() > 0 {
+            pending.push(format!(
                 "consistency check pending for {} keys",
-                self.cx.replica.keys_to_check()
+                self.cx.replica.check_queue_len()
             ));
         }
         if self.cx.replica.corrupt_key_count() > 0 {
-            left.push(format!(
+            pending.push(format!(
                 "repair pending for {} corrupt keys",
                 self.cx.replica.corrupt_key_count()
             ));
         }
         let incomplete = self.incomplete_vnodes();
         if incomplete > 0 {
-            left.push(format!("recovery pending for {incomplete} vnodes"));
+            pending.push(format!("recovery pending for {incomplete} vnodes"));
         }
-        let behind = self.cx.behind_elsewhere();
+        let behind = self.cx.count_lagging_remote_vnodes();
         if behind > 0 {
-            left.push(format!(
+            pending.push(format!(
                 "cross-region anti-entropy pending for {behind} vnodes"
             ));
         }
-        left.join(" and ")
+        pending.join(" and ")
     }
 }

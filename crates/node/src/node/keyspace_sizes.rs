@@ -1,10 +1,11 @@
-//! Estimates the bytes of each keyspace on this node, for the status.
+//! Estimates the size of each keyspace on this node, for the status.
 //!
-//! The Merkle trees count the keys, and a random sample gives the mean size of a record. The leaves
-//! of a tree are in the order of their hashes, so its first leaves are such a sample. Only requests
-//! for the status take samples. A sample may miss large records that are less than 1 % of the keys.
+//! The Merkle trees provide the key count, and a random sample provides the mean record size. A
+//! tree's leaves are ordered by hash, so its first leaves form such a sample. Samples are taken
+//! only for status requests, and may miss large records that make up less than 1 % of the keys.
 //!
-//! The status must not wait for a slow disk. There, the scrubbed vnodes are the sample.
+//! A status request must not wait for a slow disk, so on such a disk the scrubbed vnodes serve as
+//! the sample.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::permissions::VnodeState;
 use crate::replica::read::bulk::RecordSample;
 use crate::time::Time;
 
-/// The cost of all samples of one status: about 110 small records, or 4 MiB.
+/// The sampling budget per status request, in work units: about 110 small records, or 4 MiB.
 const STATUS_UNITS: usize = 1024;
 /// A sample is replaced after this time, or when the number of keys has changed by an eighth.
 const SAMPLE_VALID_FOR: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ struct SizeSample {
     /// The mean size of a key with its record, in bytes. `None` before the first sample.
     record_bytes: Option<u64>,
     taken_at: Time,
-    /// The number of keys at that time.
+    /// The number of keys when the sample was taken.
     keys: u64,
 }
 
@@ -43,7 +44,7 @@ impl SizeSample {
     }
 }
 
-/// The keys of a keyspace on this node.
+/// The estimated number of a keyspace's keys on this node.
 struct KeyspaceKeyCount {
     count: u64,
     /// The vnodes that have keys.
@@ -51,49 +52,60 @@ struct KeyspaceKeyCount {
 }
 
 impl KeyspaceKeyCount {
-    /// Extrapolates from the trees that are loaded.
+    /// Extrapolates the key count from the Merkle trees that are loaded.
     fn of(cx: &NodeContext, placement: &Placement) -> Self {
-        let (mut all, mut loaded, mut count, mut vnodes) = (0_u64, 0_u64, 0_u64, Vec::new());
+        let mut total = 0_u64;
+        let mut loaded = 0_u64;
+        let mut count = 0_u64;
+        let mut vnodes = Vec::new();
         for vnode in placement.own_vnodes() {
-            all += 1;
-            if let Some(sums) = cx.replica.hashes(vnode) {
+            total += 1;
+            if let Some(hashes) = cx.replica.hashes(vnode) {
                 loaded += 1;
-                count += sums.tree.count();
-                vnodes.extend((!sums.tree.is_empty()).then_some(vnode));
+                count += hashes.tree.count();
+                if !hashes.tree.is_empty() {
+                    vnodes.push(vnode);
+                }
             }
         }
-        // Each node begins elsewhere, so the errors of the nodes cancel out in their sum.
+        // Each node starts at a different vnode, so that sampling errors cancel out across the
+        // cluster.
         let first = cx.config.me.0 % vnodes.len().max(1) as u64;
         vnodes.rotate_left(first as usize);
-        let count = (count * all).checked_div(loaded).unwrap_or(0);
+        let count = (count * total).checked_div(loaded).unwrap_or(0);
         KeyspaceKeyCount { count, vnodes }
     }
 }
 
 impl KeyspaceSizeEstimator {
-    /// The bytes of each keyspace in use. Replaces the outdated samples that fit into the limit.
+    /// Returns the size in bytes of each keyspace in use. Refreshes as many outdated samples as the
+    /// budget allows.
     fn estimate(&mut self, cx: &NodeContext) -> BTreeMap<KeyspaceId, u64> {
         let in_use = cx.buckets.placements_in_use();
-        let keyspaces =
-            BTreeMap::from_iter(in_use.map(|p| (p.keyspace_id(), KeyspaceKeyCount::of(cx, p))));
+        let keyspaces: BTreeMap<_, _> = in_use
+            .map(|p| (p.keyspace_id(), KeyspaceKeyCount::of(cx, p)))
+            .collect();
         self.0
             .retain(|keyspace, _| keyspaces.contains_key(keyspace));
-        let mut outdated = Vec::from_iter(keyspaces.iter().filter(|(keyspace, keys)| {
-            let sample = self.0.entry(**keyspace).or_default();
-            keys.count > 0 && !sample.is_valid(cx.now, keys.count)
-        }));
+        let mut outdated: Vec<_> = keyspaces
+            .iter()
+            .filter(|(keyspace, keys)| {
+                let sample = self.0.entry(**keyspace).or_default();
+                keys.count > 0 && !sample.is_valid(cx.now, keys.count)
+            })
+            .collect();
         outdated.sort_by_key(|(keyspace, _)| self.0[*keyspace].taken_at);
-        let mut left = STATUS_UNITS;
+        let mut budget = STATUS_UNITS;
         let units = STATUS_UNITS / outdated.len().max(1);
         for (keyspace, keys) in outdated {
             let records = if cx.replica.has_slow_reads() {
                 scrubbed_records(cx, &keys.vnodes)
-            } else if left > 0 {
+            } else if budget > 0 {
                 cx.replica.sample_records(&keys.vnodes, units)
             } else {
                 break;
             };
-            left = left.saturating_sub(records.units);
+            budget = budget.saturating_sub(records.units);
             if let Some(bytes) = records.bytes.checked_div(records.count) {
                 let sample = SizeSample {
                     record_bytes: Some(bytes),
@@ -103,18 +115,18 @@ impl KeyspaceSizeEstimator {
                 self.0.insert(*keyspace, sample);
             }
         }
-        // Until a set has a sample, assume that its records are like all others on the disk.
+        // Until a keyspace has a sample, assume the average record size of the whole disk.
         let all_keys: u64 = keyspaces.values().map(|keys| keys.count).sum();
-        let usual_bytes = cx.host_stats.disk_bytes / all_keys.max(1);
+        let average_bytes = cx.host_stats.disk_bytes / all_keys.max(1);
         let sizes = keyspaces.iter().map(|(keyspace, keys)| {
-            let record_bytes = self.0[keyspace].record_bytes.unwrap_or(usual_bytes);
+            let record_bytes = self.0[keyspace].record_bytes.unwrap_or(average_bytes);
             (*keyspace, keys.count.saturating_mul(record_bytes))
         });
         sizes.collect()
     }
 }
 
-/// The records that the latest scrubs of these vnodes have found.
+/// Sums up the records that the latest scrubs of these vnodes found.
 fn scrubbed_records(cx: &NodeContext, vnodes: &[VnodeId]) -> RecordSample {
     let mut found = RecordSample::default();
     for size in vnodes.iter().filter_map(|id| cx.replica.scrubbed_size(*id)) {
@@ -125,11 +137,11 @@ fn scrubbed_records(cx: &NodeContext, vnodes: &[VnodeId]) -> RecordSample {
 }
 
 impl Node {
-    /// The status of each keyspace that is in use, or that this node purges.
+    /// Returns the status of each keyspace that is in use or being purged on this node.
     pub(super) fn keyspace_statuses(&mut self) -> Vec<KeyspaceStatus> {
         let sizes = self.keyspace_sizes.estimate(&self.cx);
         let stages = self.membership.keyspace_purge_stages(&self.cx);
-        let keyspaces = BTreeSet::from_iter(sizes.keys().chain(stages.keys()));
+        let keyspaces: BTreeSet<_> = sizes.keys().chain(stages.keys()).collect();
         let cx = &self.cx;
         let statuses = keyspaces.into_iter().map(|keyspace| KeyspaceStatus {
             keyspace: *keyspace,
@@ -142,16 +154,19 @@ impl Node {
     }
 }
 
-/// This node's partitions of a keyspace whose vnodes match, ascending.
+/// Returns this node's partitions of a keyspace whose vnodes match a predicate, in ascending order.
 fn own_partitions(
     cx: &NodeContext,
     keyspace: KeyspaceId,
     matches: impl Fn(VnodeId) -> bool,
 ) -> Vec<u16> {
-    let placement = cx.buckets.placement(keyspace).into_iter();
-    let own = placement.flat_map(|placement| placement.own_vnodes());
-    let matching = own.filter(|vnode| matches(*vnode));
-    matching.map(|vnode| vnode.partition.0).collect()
+    cx.buckets
+        .placement(keyspace)
+        .into_iter()
+        .flat_map(|placement| placement.own_vnodes())
+        .filter(|vnode| matches(*vnode))
+        .map(|vnode| vnode.partition.0)
+        .collect()
 }
 
 fn is_recovering(cx: &NodeContext, vnode: VnodeId) -> bool {

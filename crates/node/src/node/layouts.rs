@@ -1,9 +1,8 @@
-//! Switches a node to new ring layouts. `membership` stores them on disk. Once they are there,
-//! `switch_layouts` makes all components use them, notifies other nodes, and adapts the requests
-//! under way.
+//! Switches a node to new ring layouts. Once `membership` has persisted them, `switch_layouts`
+//! makes all components use them, notifies the other nodes, and retargets the requests in flight.
 //!
-//! This module also handles messages about layouts, and begins the requests of clients that apply
-//! one. The vote on a layout is in `membership::paxos`.
+//! This module also handles layout messages, and starts client requests that apply a layout. Voting
+//! on a layout is in `membership::paxos`.
 
 use std::collections::BTreeSet;
 
@@ -23,9 +22,9 @@ use crate::membership::next_layout::{LayoutJob, LayoutJobResult};
 use crate::node::Node;
 
 impl Node {
-    /// Whether the driver may send this message to a process that knows the levels up to `level`.
-    /// If not, it must drop the message. A process that is too old for the cluster gets only the
-    /// exchange of layouts. It learns the level from them, and stops.
+    /// Whether the driver may send this message to a process that supports feature levels up to
+    /// `level`. If not, it must drop the message. A process that is too old for the cluster
+    /// receives only layout messages, from which it learns the cluster's level and then stops.
     #[must_use]
     pub fn may_send(&self, message: &Message, level: u32) -> bool {
         level >= self.cx.layouts.known().newest().feature_level()
@@ -37,7 +36,7 @@ impl Node {
             )
     }
 
-    /// Handles a request about layouts from another node, or from this node itself.
+    /// Handles a layout request from another node, or from this node itself.
     pub(crate) fn on_layout_request(&mut self, waiter: Waiter, request: LayoutRequest) {
         match request {
             LayoutRequest::Announce(received) => {
@@ -45,37 +44,37 @@ impl Node {
                     self.on_layouts(from, &received);
                 }
                 // The reply waits until these layouts are on disk, so this node uses them by then.
-                // The other node may then repeat a request that this one had rejected.
+                // The other node may then retry a request that this one had rejected.
                 let known = self.membership.latest_layouts(&self.cx).known().clone();
                 self.cx
-                    .reply_synced(waiter, LayoutReply::State(Box::new(known)));
+                    .reply_when_synced(waiter, LayoutReply::State(Box::new(known)));
             }
             LayoutRequest::Summary(named) => {
                 let received = self
                     .membership
                     .latest_layouts(&self.cx)
-                    .resolve_names(&named);
+                    .resolve_summary(&named);
                 if let (Waiter::Peer(from, _), Some(received)) = (waiter, received) {
                     self.on_layouts(from, &received);
                 }
-                let named = self.membership.latest_layouts(&self.cx).named().clone();
+                let named = self.membership.latest_layouts(&self.cx).summary().clone();
                 self.cx
-                    .reply_synced(waiter, LayoutReply::Summary(Box::new(named)));
+                    .reply_when_synced(waiter, LayoutReply::Summary(Box::new(named)));
             }
             LayoutRequest::Prepare(version, ballot) => {
                 let reply = self.membership.promise(&mut self.cx, version, ballot);
-                self.cx.reply_synced(waiter, reply);
+                self.cx.reply_when_synced(waiter, reply);
             }
             LayoutRequest::Accept(ballot, proposed) => {
                 let reply = self
                     .membership
                     .accept_layout(&mut self.cx, ballot, *proposed);
-                self.cx.reply_synced(waiter, reply);
+                self.cx.reply_when_synced(waiter, reply);
             }
         }
     }
 
-    /// Another node has sent the layouts that it knows.
+    /// Merges the layouts that another node has sent.
     pub(crate) fn on_layouts(&mut self, from: NodeId, received: &LiveLayouts) {
         let level = received.newest().feature_level();
         if level > newest(self.cx.config.feature_levels) {
@@ -88,53 +87,56 @@ impl Node {
         {
             // Until now, that node rejected every exchange for the latest layout.
             self.anti_entropy
-                .compare_soon(&mut self.cx, |_, peer| peer == from);
+                .schedule_comparisons(&mut self.cx, |_, peer| peer == from);
         }
     }
 
     // ---- Using new layouts ----
 
-    /// Uses new layouts, which are on disk by now.
+    /// Switches to new layouts, which must already be on disk.
     pub(crate) fn switch_layouts(&mut self, layouts: LayoutView) {
         let now = self.cx.now;
         self.cx.mark_gained_vnodes(&layouts);
         let before = std::mem::replace(&mut self.cx.layouts, layouts);
-        let (was, is) = (&before, &self.cx.layouts);
-        let has_begun = is.version() > was.version();
-        let has_ended = is.current().version() > was.current().version();
+        let old = &before;
+        let new = &self.cx.layouts;
+        let has_change_started = new.version() > old.version();
+        let has_layout_retired = new.current().version() > old.current().version();
         // Whether reads go to the replicas of another layout now.
-        let reads_switch = is.reading().version() > was.reading().version();
-        let has_new_throttle = is.throttle() != was.throttle();
-        // If the oldest live layout is newer than all layouts that this node knew, it has missed a
-        // whole layout change. Its vnodes may lack data that has moved, unless it was no member.
+        let reads_switch = new.read_layout().version() > old.read_layout().version();
+        let has_new_throttle = new.throttle() != old.throttle();
+        // If the oldest live layout is newer than every layout that this node knew, it has missed
+        // an entire layout change. Unless it was not a member, its vnodes may lack data that has
+        // moved.
         let me = self.cx.config.me;
-        let was_member = was.node(me).is_some() || is.current().node(me).is_some();
-        let missed_a_change = was_member && is.current().version() > was.version();
+        let was_member = old.node(me).is_some() || new.current().node(me).is_some();
+        let missed_a_change = was_member && new.current().version() > old.version();
         let has_own_update = self.membership.take_own_update();
         if reads_switch {
             self.cx.emit(Event::LayoutComplete);
         }
-        if has_ended {
+        if has_layout_retired {
             self.cx.emit(Event::LayoutRetired);
         }
-        if !has_begun && !has_ended && !reads_switch {
+        if !has_change_started && !has_layout_retired && !reads_switch {
             self.cx.update_member_state();
-            // Pass on only what this node was the first to know. Other nodes do the same. If a node
-            // misses something, its next `CommitReport` shows that.
+            // Like every node, broadcast only updates that originated here. If a node misses one,
+            // its next `CommitReport` reveals that.
             if has_own_update {
                 self.cx.broadcast_layouts();
             }
             if has_new_throttle {
                 self.anti_entropy.reset_budget(now);
             }
-            // Repeat the requests that other nodes rejected because this node did not know their
+            // Retry the requests that other nodes rejected because this node did not know their
             // layouts.
             for node in self.cx.up_peers() {
-                self.coordinator.retry_wrong_layout(&mut self.cx, node);
+                self.coordinator
+                    .retry_after_layout_mismatch(&mut self.cx, node);
             }
             return;
         }
-        if has_begun {
+        if has_change_started {
             self.cx.emit(Event::LayoutChangeStarted);
             self.cx.layout_learned_at = Some(now);
             if before.change().is_some() {
@@ -155,12 +157,13 @@ impl Node {
         }
         self.gc.forget_confirmations(&self.cx);
         self.anti_entropy.restart_exchanges(&mut self.cx);
-        if has_begun || has_ended {
+        if has_change_started || has_layout_retired {
             self.membership.begin_bootstrap(&mut self.cx);
         } else {
-            self.cx.update_staying_vnodes();
+            self.cx.update_retained_vnodes();
         }
-        self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
+        self.anti_entropy
+            .schedule_comparisons(&mut self.cx, |_, _| true);
         let buckets = &self.cx.buckets;
         self.cx.jobs.retain_jobs_of(|vnode| {
             let placement = buckets.placement(vnode.keyspace);
@@ -171,18 +174,18 @@ impl Node {
         self.cx.broadcast_layouts();
         self.coordinator
             .retarget_requests(&mut self.cx, reads_switch);
-        if has_ended && self.cx.config.maintenance {
+        if has_layout_retired && self.cx.config.maintenance {
             self.cx.report_commits(self.cx.up_peers());
         }
         self.remove_old_peers();
         self.continue_lifecycle();
-        self.membership.respond_to_applied(&mut self.cx);
+        self.membership.respond_to_decided_proposals(&mut self.cx);
         self.respond_to_ended_proposals();
-        self.on_local();
+        self.process_local_messages();
     }
 
-    /// Removes the peers that are in no live layout any more. They are no longer replicas. But they
-    /// still respond to the requests that this node has forwarded to them.
+    /// Removes the peers that are no longer in any live layout. They stop being replicas, but still
+    /// respond to the requests that this node has forwarded to them.
     fn remove_old_peers(&mut self) {
         let members: BTreeSet<NodeId> = self.cx.layouts.nodes().into_iter().collect();
         let peers: Vec<NodeId> = self.cx.peers.keys().copied().collect();
@@ -194,24 +197,26 @@ impl Node {
         }
     }
 
-    /// Another node has replied with the layouts that it knows, and has them on disk. It also knows
-    /// this node's layouts now. So the requests that it rejected are sent to it again.
+    /// Handles a peer's reply with its persisted layouts. The peer now also knows this node's
+    /// layouts, so the requests that it rejected are retried.
     pub(crate) fn on_layout_state(&mut self, from: NodeId, received: &LiveLayouts) {
         self.cx.on_layouts_received(from);
         self.on_layouts(from, received);
-        // If new layouts are not on disk here yet, all requests continue once they are.
+        // If new layouts are still being persisted here, all requests are retried once they are on
+        // disk.
         if !self.membership.has_layouts_awaiting_disk() {
-            self.coordinator.retry_wrong_layout(&mut self.cx, from);
+            self.coordinator
+                .retry_after_layout_mismatch(&mut self.cx, from);
         }
     }
 
-    /// Another node has replied with the names of the layouts that it knows. If one of the two
-    /// nodes does not know all layouts of the other, sends whole layouts.
-    pub(crate) fn on_layout_names(&mut self, from: NodeId, named: &LiveLayoutsSummary) {
+    /// Handles a peer's reply with the ids of its layouts. If either node is missing a layout of
+    /// the other, sends the full layouts.
+    pub(crate) fn on_layout_summary(&mut self, from: NodeId, named: &LiveLayoutsSummary) {
         let received = self
             .membership
             .latest_layouts(&self.cx)
-            .resolve_names(named);
+            .resolve_summary(named);
         match received.filter(|received| received.newest().version() >= self.cx.layouts.version()) {
             Some(received) => self.on_layout_state(from, &received),
             None => {
@@ -222,10 +227,12 @@ impl Node {
 
     // ---- As the proposer ----
 
-    /// The computation that this input needs, if it applies a layout that is not cached.
+    /// Returns the layout computation that `input` needs, if it applies a layout that is not
+    /// cached.
     ///
-    /// The driver should run the job on another thread, and call [`Node::cache_layout`], before it
-    /// passes on the input. Otherwise the node computes the layout, and serves nothing meanwhile.
+    /// The driver should run the job on another thread and call [`Node::cache_layout`] before it
+    /// delivers the input. Otherwise the node computes the layout itself, and serves nothing
+    /// meanwhile.
     #[must_use]
     pub fn layout_job(&self, input: &Input) -> Option<LayoutJob> {
         let Input::Request(_, _, Request::Apply(apply)) = input else {
@@ -243,7 +250,7 @@ impl Node {
         self.membership.cache_layout(computed);
     }
 
-    /// Proposes a layout that a client applies.
+    /// Starts a client's request to apply a layout, by proposing that layout.
     pub(crate) fn begin_apply(
         &mut self,
         reply_to: ReplyTo,
@@ -275,12 +282,11 @@ impl Node {
         }
     }
 
-    /// Handles a node's reply about layouts. It is for a proposer, or for this node's exchange of
-    /// layouts with the other one.
+    /// Handles a layout reply, which belongs either to a proposal or to an exchange of layouts.
     pub(crate) fn on_layout_reply(&mut self, from: NodeId, id: RequestId, reply: LayoutReply) {
         match &reply {
             LayoutReply::State(received) => self.on_layout_state(from, received),
-            LayoutReply::Summary(named) => return self.on_layout_names(from, named),
+            LayoutReply::Summary(named) => return self.on_layout_summary(from, named),
             _ => {}
         }
         self.membership.on_vote(&mut self.cx, from, id, reply);

@@ -23,33 +23,35 @@ impl Node {
         self.cx.awaited_command()
     }
 
-    /// Whether the disk has this node's lifecycle state. From then on, the driver need not repeat
+    /// Whether this node's lifecycle state is on disk. Once it is, the driver need not repeat
     /// [`Config::is_founder`](crate::Config::is_founder) or a [`StartCommand`] after a crash.
     #[must_use]
     pub fn is_lifecycle_durable(&self) -> bool {
         self.cx.is_lifecycle_durable()
     }
 
-    /// Applies a change that may affect the lifecycle, and makes the transitions that follow. After
-    /// a loss of state, all vnodes begin their exchanges again.
+    /// Applies a change that may affect the lifecycle, and performs the resulting transitions.
+    /// After a loss of state, all vnodes restart their exchanges.
     pub(crate) fn update_lifecycle(&mut self, change: impl FnOnce(&mut Self)) {
         let losses = self.cx.replica.losses();
         change(self);
         self.cx.advance_lifecycle();
         if self.cx.replica.losses() > losses {
             self.anti_entropy.restart_exchanges(&mut self.cx);
-            self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
+            self.anti_entropy
+                .schedule_comparisons(&mut self.cx, |_, _| true);
             self.cx.send_handshakes();
         }
     }
 
-    /// Makes the transitions that time or a new layout allows, and sends the missing handshakes.
+    /// Performs the transitions that elapsed time or a new layout allows, and sends any missing
+    /// handshakes.
     pub(crate) fn continue_lifecycle(&mut self) {
         self.update_lifecycle(|node| node.cx.send_handshakes());
     }
 
-    /// Responds to a handshake, whatever the state of this node is. Otherwise nodes that have all
-    /// lost power would wait for each other.
+    /// Responds to a handshake in any lifecycle state. Otherwise nodes that have all lost power
+    /// would wait for each other.
     pub(crate) fn on_handshake(&mut self, waiter: Waiter, request: &HandshakeRequest) {
         let Waiter::Peer(from, _) = waiter else {
             return;
@@ -77,6 +79,6 @@ impl Node {
             return;
         }
         self.update_lifecycle(|node| node.cx.on_handshake_response(from, response));
-        self.handle_parked();
+        self.resume_schema_waiters();
     }
 }

@@ -2,12 +2,12 @@
 //! commit number to other nodes, runs anti-entropy with the other replicas of its vnodes, checks
 //! missing values, repairs corruption, and garbage-collects tombstones.
 //!
-//! Maintenance starts only on timers, so that requests go first. The amount of work in progress is
-//! limited. Time determines when each step is tried, and how long confirmed tombstones are kept. A
-//! wrong clock cannot lose an acknowledged write.
+//! Maintenance starts only on timers, so that requests take priority, and the amount of work in
+//! progress is bounded. Time only determines when each step is attempted and how long confirmed
+//! tombstones are kept, so a wrong clock cannot lose an acknowledged write.
 //!
-//! This module sends the reports, serves the maintenance requests of other
-//! nodes, and passes each reply to the mechanism that asked.
+//! This module sends the commit reports, serves other nodes' maintenance requests, and routes each
+//! reply to the component that sent the request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,11 +34,11 @@ use crate::time::Time;
 
 impl Node {
     /// When the next report or timeout is due. `None` if this node does no maintenance.
-    pub(crate) fn maintenance_at(&self) -> Option<Time> {
+    pub(crate) fn maintenance_due_at(&self) -> Option<Time> {
         if !self.cx.is_maintaining() {
             return None;
         }
-        let expiry = self.cx.pending_requests_until();
+        let expiry = self.cx.pending_request_deadlines();
         expiry
             .chain(self.cx.replica.store_commit_reports_at())
             .chain([self.commit_report_at])
@@ -53,9 +53,9 @@ impl Node {
         }
         for id in self
             .cx
-            .pending_requests_that(|pending| pending.until <= now)
+            .pending_requests_matching(|pending| pending.until <= now)
         {
-            let is_repeated = self.cx.back_off(id);
+            let is_repeated = self.cx.record_request_timeout(id);
             let cause = Cause::expected("request timed out").abnormal_if(is_repeated);
             self.end_pending_request(id, Err(cause));
         }
@@ -71,28 +71,29 @@ impl Node {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
             self.cx.check_health();
             self.cx.send_commit_reports();
-            // Do this only some time after the start. Nodes of other regions take longer to
-            // connect, and may remember a higher commit number of this node.
+            // Wait a while after startup, because nodes in other regions take longer to connect and
+            // may remember a higher commit number for this node.
             if self
                 .cx
                 .layout_learned_at
                 .is_some_and(|at| now.since(at) >= COMMIT_REPORT_EVERY)
             {
-                self.cx.replica.verify_without_the_rest(&self.cx.reachable);
+                self.cx.replica.verify_after_timeout(&self.cx.reachable);
             }
             self.continue_lifecycle();
             self.resume_stalled_logs();
-            // An owner must stay a replica until its rounds have ended (rule L11).
-            let leaves = |vnode| !self.cx.is_in_latest_layout(vnode);
+            // An owner must remain a replica until its Paxos rounds have ended (rule L11).
             let is_final_sync_done = self.anti_entropy.is_final_sync_done(&self.cx)
-                && !self.coordinator.proposes_for(leaves);
+                && !self
+                    .coordinator
+                    .has_consensus_in_flight(|vnode| !self.cx.is_in_latest_layout(vnode));
             self.membership
                 .continue_bootstrap(&mut self.cx, is_final_sync_done);
             let has_misplaced_hints = self.handoff.may_have_misplaced_hints(&self.cx);
             self.membership
                 .continue_keyspace_purges(&mut self.cx, has_misplaced_hints);
             self.cx.begin_hash_load();
-            self.cx.begin_trim();
+            self.cx.begin_residual_tombstone_trim();
             self.cx.begin_tombstone_count();
             self.measure_progress();
         }
@@ -100,19 +101,24 @@ impl Node {
         self.cx.rebuild_clocks();
     }
 
-    /// A node has become reachable. Reports this node's commit number to it, and compares the
-    /// vnodes that both hold.
+    /// Sends a commit report to a node that has become reachable, and schedules a comparison of the
+    /// vnodes that both nodes hold.
     pub(crate) fn maintenance_peer_up(&mut self, node: NodeId) {
         self.cx.on_region_node_up(node);
         if self.cx.config.maintenance {
             self.cx.report_commits([node]);
-            self.anti_entropy.compare_soon_with(&mut self.cx, node);
+            self.anti_entropy
+                .schedule_comparisons_with(&mut self.cx, node);
         }
     }
 
-    /// A node has become unreachable. Ends everything that waits for its replies.
+    /// Fails all maintenance requests and exchanges that are waiting for a node that has become
+    /// unreachable.
     pub(crate) fn maintenance_peer_down(&mut self, node: NodeId) {
-        for id in self.cx.pending_requests_that(|pending| pending.of == node) {
+        for id in self
+            .cx
+            .pending_requests_matching(|pending| pending.of == node)
+        {
             self.end_pending_request(id, Err(Cause::expected("unreachable")));
         }
         self.anti_entropy.interrupt_all_with(&mut self.cx, node);
@@ -122,7 +128,7 @@ impl Node {
         }
     }
 
-    /// Handles a reply that belongs to maintenance. Returns whether it was one.
+    /// Handles a reply if it belongs to a maintenance request, and returns whether it did.
     pub(crate) fn on_maintenance_reply(
         &mut self,
         from: NodeId,
@@ -140,14 +146,13 @@ impl Node {
                 &mut **reply,
                 MaintenanceReply::TombstonesPurged,
             )),
-            // This is the reply to a request for another node's hints. Such a request is an
-            // ordinary read.
+            // A request for another node's hints is an ordinary read, so its reply is a record.
             ReplicaReply::Record(record) => Ok(MaintenanceReply::Records(vec![Some(
                 std::mem::take(record),
             )])),
             other => {
-                // The other node may know a newer layout, in which it has left the cluster. No node
-                // connects to a node that has left. So this node has to ask it for its layouts.
+                // The peer may know a newer layout in which it has left the cluster. Nobody
+                // connects to a node that has left, so this node has to request its layouts.
                 if matches!(
                     other,
                     ReplicaReply::Rejected(Rejection::LayoutMismatch { .. })
@@ -164,10 +169,10 @@ impl Node {
         true
     }
 
-    /// Passes a reply to the mechanism that asked, or the reason why none will come.
+    /// Routes a reply, or the cause of its failure, to the component that sent the request.
     fn end_pending_request(&mut self, id: RequestId, result: Result<MaintenanceReply, Cause>) {
         let Some(PendingRequest {
-            of,
+            of: from,
             purpose,
             sent_at,
             ..
@@ -178,7 +183,7 @@ impl Node {
         let reply = match (result, &purpose) {
             (Ok(reply), _) => Some(reply),
             (Err(cause), RequestPurpose::Exchange(vnode)) => {
-                let cause = cause.on_node(&self.cx.name_of(of));
+                let cause = cause.on_node(&self.cx.name_of(from));
                 return self
                     .anti_entropy
                     .on_exchange_failure(&mut self.cx, *vnode, cause);
@@ -190,7 +195,7 @@ impl Node {
                     "background request failed",
                     purpose = purpose.name(),
                     vnode = purpose.vnode().map(|vnode| self.cx.vnode_name(vnode)),
-                    peer = self.cx.name_of(of)
+                    peer = self.cx.name_of(from)
                 );
                 None
             }
@@ -198,85 +203,93 @@ impl Node {
         match purpose {
             RequestPurpose::CommitReport => {
                 if let Some(MaintenanceReply::Known { commit, clock_ms }) = reply {
-                    self.cx.record_clock_sample(of, sent_at, clock_ms);
-                    self.on_remembered(of, commit);
-                } else if let Some(peer) = self.cx.peers.get_mut(&of) {
+                    self.cx.record_clock_sample(from, sent_at, clock_ms);
+                    self.on_remembered_commit(from, commit);
+                } else if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.is_report_due = true;
                 }
             }
             RequestPurpose::Handshake => {
                 if let Some(MaintenanceReply::Handshake(response)) = reply {
-                    self.on_handshake_response(of, response);
+                    self.on_handshake_response(from, response);
                 }
             }
             RequestPurpose::Roots(peer) => {
                 self.anti_entropy
-                    .on_roots_reply(&mut self.cx, peer, of, reply)
+                    .on_roots_reply(&mut self.cx, peer, from, reply)
             }
             RequestPurpose::Exchange(vnode) => {
                 if let Some(reply) = reply {
                     self.anti_entropy
-                        .on_exchange_reply(&mut self.cx, vnode, of, reply);
+                        .on_exchange_reply(&mut self.cx, vnode, from, reply);
                 }
             }
             RequestPurpose::CheckMissing(key) => {
-                self.checks.on_dot_statuses(&mut self.cx, key, of, reply)
+                self.checks.on_dot_statuses(&mut self.cx, key, from, reply)
             }
             RequestPurpose::RepairRecord(key) => {
                 self.record_repairs
-                    .on_record_repair_reply(&mut self.cx, key, of, reply)
+                    .on_record_repair_reply(&mut self.cx, key, from, reply)
             }
             RequestPurpose::TombstoneGc(round) => {
-                self.gc.on_gc_reply(&mut self.cx, round, of, reply)
+                self.gc.on_gc_reply(&mut self.cx, round, from, reply)
             }
-            RequestPurpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, of, reply),
-            RequestPurpose::Prune(key) => self.pruner.on_prune_reply(&mut self.cx, key, of, reply),
+            RequestPurpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, from, reply),
+            RequestPurpose::Prune(key) => {
+                self.pruner.on_prune_reply(&mut self.cx, key, from, reply)
+            }
             RequestPurpose::Repair(id, vnode) => {
                 self.coordinator.on_repaired(&mut self.cx, id, vnode, reply)
             }
         }
     }
 
-    /// Another node reports the highest commit number that it remembers of this node. If it is
-    /// higher than this node's own, this node has lost state.
-    fn on_remembered(&mut self, by: NodeId, before: u64) {
+    /// Handles the highest commit number that a peer remembers for this node. If it exceeds the
+    /// local commit number, this node has lost state.
+    fn on_remembered_commit(&mut self, peer: NodeId, remembered_commit: u64) {
         self.update_lifecycle(|node| {
-            if node.cx.replica.check_for_loss(by, before) {
+            if node.cx.replica.check_for_loss(peer, remembered_commit) {
                 node.cx.emit(Event::LossDetected);
-                node.cx.record_loss(before);
+                node.cx.record_loss(remembered_commit);
             }
         });
     }
 
-    /// Returns the highest commit number that this node remembers from the sender's earlier starts.
+    /// Handles a peer's commit report. Returns the highest commit number that this node remembers
+    /// from the sender's earlier runs.
     fn on_commit_report(&mut self, from: NodeId, mut report: CommitReport) -> u64 {
         self.cx.record_peer_clock(from, &report);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
             let is_first = peer.secret.replace(report.secret).is_none();
-            // The sender has ignored all reports while this node was not in its layouts.
+            // The sender ignored all reports while this node was not in its layouts.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
-            let has_restarted = !is_first && self.cx.replica.start_of(from) != report.open;
+            let has_restarted = !is_first && self.cx.replica.run_id_of(from) != report.open;
             peer.full = report
                 .full
                 .map(|(free, needed)| LowDiskSpace { free, needed });
-            let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
+            let previous_disconnects =
+                std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
             let health = report.health.take().unwrap_or_default();
             if peer.health.on_report(health, self.cx.now) {
                 self.cx.count_health_votes();
             }
-            // This node notices by itself when it loses a monitored peer.
-            if (has_restarted || before != report.disconnects) && self.cx.monitoring.is_idle(from) {
+            // For a monitored peer, this node detects the lost connection itself.
+            if (has_restarted || previous_disconnects != report.disconnects)
+                && self.cx.monitoring.is_idle(from)
+            {
                 self.resynchronize(&[from]);
             }
         }
         if report.layouts != self.cx.layouts.digest() {
             self.cx.announce_layouts(from);
         }
-        self.cx.replica.witness(self.cx.now, from, &report)
+        self.cx
+            .replica
+            .record_peer_report(self.cx.now, from, &report)
     }
 
-    /// This node has lost a monitored peer. So it may be cut off from its idle peers too. The next
-    /// commit reports probe them.
+    /// Handles the loss of a monitored peer, which may mean that this node is also partitioned from
+    /// its idle peers. The next commit reports probe them.
     pub(crate) fn suspect_partition(&mut self) {
         let mut idle = self.cx.up_peers();
         idle.retain(|node| self.cx.monitoring.is_idle(*node));
@@ -286,36 +299,40 @@ impl Node {
         }
     }
 
-    /// These peers may have gone on without this node. As after a new
-    /// connection, it gives up their permissions, and is behind until it has compared (rule R17).
+    /// Treats peers that may have accepted writes without this node as if they had just
+    /// reconnected: discards the ownership permissions from them, and considers the local replicas
+    /// behind until they have been compared (rule R17).
     fn resynchronize(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             self.coordinator
                 .ownerships
                 .forget_permissions(&self.cx, *node);
             if let Some(peer) = self.cx.peers.get_mut(node) {
-                (peer.up_since, peer.is_report_due) = (self.cx.now, true);
+                peer.up_since = self.cx.now;
+                peer.is_report_due = true;
             }
         }
-        let near =
-            BTreeSet::from_iter(nodes.iter().filter(|node| self.cx.is_in_own_region(**node)));
+        let local_peers: BTreeSet<_> = nodes
+            .iter()
+            .filter(|node| self.cx.is_in_own_region(**node))
+            .collect();
         self.anti_entropy
-            .compare_soon(&mut self.cx, |_, peer| near.contains(&peer));
+            .schedule_comparisons(&mut self.cx, |_, peer| local_peers.contains(&peer));
     }
 
     /// Handles a maintenance request from another node, or from this node itself.
     pub(crate) fn on_maintenance_request(&mut self, waiter: Waiter, message: MaintenanceRequest) {
         let reply = match message {
-            _ if self.anti_entropy.rejects(&self.cx, &message) => Err(Rejection::Recovering(
-                "streaming the partition from another replica".to_owned(),
-            )),
+            _ if self.anti_entropy.rejects_during_stream(&self.cx, &message) => Err(
+                Rejection::Recovering("streaming the partition from another replica".to_owned()),
+            ),
             MaintenanceRequest::CommitReport(report) => {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
                 Ok(MaintenanceReply::Known {
                     commit: self.on_commit_report(from, report),
-                    clock_ms: self.cx.clocks.own_ms(self.cx.now),
+                    clock_ms: self.cx.clocks.local_time_ms(self.cx.now),
                 })
             }
             MaintenanceRequest::Handshake(request) => return self.on_handshake(waiter, &request),
@@ -353,8 +370,10 @@ impl Node {
                 })
             }
             MaintenanceRequest::Reconcile(message) => {
-                let bootstraps = |node| self.cx.bootstraps(node, message.vnode);
-                let is_for_bootstrap = matches!(waiter, Waiter::Peer(from, _) if bootstraps(from));
+                let is_for_bootstrap = match waiter {
+                    Waiter::Peer(from, _) => self.cx.needs_for_bootstrap(from, message.vnode),
+                    Waiter::Local(_) => false,
+                };
                 let class = WorkClass::of_exchange(message.is_routine);
                 let job = Job::Reconcile(class, ReconcileJob::new(message, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
@@ -364,18 +383,19 @@ impl Node {
                 statuses.map(MaintenanceReply::DotStatuses)
             }
             MaintenanceRequest::ConfirmTombstones(message) => {
-                let over = self.cx.are_over(&message);
+                let is_obsolete = self.cx.obsolete_key_flags(&message);
                 let confirmed =
                     self.cx
                         .replica
-                        .confirm_tombstones(message.vnode, &message.keys, &over);
+                        .confirm_tombstones(message.vnode, &message.keys, &is_obsolete);
                 let reply = match confirmed {
                     Ok(confirmed) => ReplicaReply::Maintenance(Box::new(
                         MaintenanceReply::TombstonesConfirmed(confirmed),
                     )),
                     Err(rejection) => ReplicaReply::Rejected(rejection),
                 };
-                let (replica, period) = (&mut self.cx.replica, sync_period(&message));
+                let replica = &mut self.cx.replica;
+                let period = sync_period(&message);
                 if let Some((waiter, reply)) =
                     replica.reply_after_group_commit(reply, waiter, period)
                 {
@@ -384,15 +404,26 @@ impl Node {
                 return;
             }
             MaintenanceRequest::PurgeTombstones(message) => {
-                let over = self.cx.are_over(&message);
-                let (replica, mut visited) = (&mut self.cx.replica, Vec::new());
-                let purged =
-                    replica.purge_tombstones(message.vnode, &message.keys, &over, &mut visited);
+                let is_obsolete = self.cx.obsolete_key_flags(&message);
+                let replica = &mut self.cx.replica;
+                let mut visited = Vec::new();
+                let purged = replica.purge_tombstones(
+                    message.vnode,
+                    &message.keys,
+                    &is_obsolete,
+                    &mut visited,
+                );
                 // A CRDT keeps some obsolete data until all replicas have its removals.
                 for (entry, record) in visited {
-                    let (bucket, key) = (entry.bucket, &entry.key);
-                    self.pruner
-                        .note_record(&mut self.cx, message.vnode, bucket, key, &record);
+                    let bucket = entry.bucket;
+                    let key = &entry.key;
+                    self.pruner.queue_if_prunable(
+                        &mut self.cx,
+                        message.vnode,
+                        bucket,
+                        key,
+                        &record,
+                    );
                 }
                 purged.map(|keys| {
                     for _ in 0..keys {
@@ -417,12 +448,11 @@ impl Node {
 pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// A node has become unreachable. If it is in another region, it may have been a relay, and
-    /// writes that it had not passed on are lost. So this node compares its data with that region
-    /// soon.
+    /// Schedules a comparison with the region of a remote node that has become unreachable. The
+    /// node may have been a relay, in which case the writes that it had not yet forwarded are lost.
     pub(crate) fn catch_up_after_relay_loss(&mut self, lost: NodeId) {
         if !self.cx.is_in_own_region(lost) {
-            self.anti_entropy.catch_up_soon(&mut self.cx, lost);
+            self.anti_entropy.schedule_catch_up(&mut self.cx, lost);
         }
     }
 

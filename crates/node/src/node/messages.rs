@@ -1,12 +1,12 @@
-//! Handles messages from other nodes, and requests to this node as a replica. These come from other
-//! nodes or from this node's own coordinator.
+//! Handles messages from other nodes, and requests to the local replica, which come from other
+//! nodes or from the local coordinator.
 //!
-//! `on_peer_request` checks whether a request is for this node, and fits the layouts that it knows.
-//! `on_replica_request` carries it out once its rows are cached (`prefetch`). `on_local` does the
-//! same for the messages that this node sends to itself. `on_reply` passes each reply to the
-//! component that waits for it.
+//! `on_peer_request` checks that a request is meant for this node and is compatible with its
+//! layouts. `on_replica_request` executes it once its rows are cached (`prefetch`).
+//! `process_local_messages` does the same for the messages that this node sends to itself.
+//! `on_reply` routes each reply to the component that is waiting for it.
 //!
-//! This module also tells every component that a node became unreachable (`lose_peer`).
+//! This module also notifies every component when a node becomes unreachable (`lose_peer`).
 
 use std::collections::BTreeSet;
 
@@ -27,14 +27,15 @@ use crate::replica::write::extensions::LocalWriteError;
 impl Node {
     /// Handles a message from another node.
     pub(crate) fn on_message(&mut self, from: NodeId, mut message: Message) {
-        // This node is about to end. It must not store what it may understand only in part.
+        // This node is about to shut down, and must not store data that it may only partly
+        // understand.
         if self.unsupported_feature_level.is_some() {
             return;
         }
         let from = self.relay(from, &mut message);
         match message {
             Message::Request(id, header, request) => {
-                self.begin(ReplyTo::Node(from, id), header, request);
+                self.begin_request(ReplyTo::Node(from, id), header, request);
             }
             Message::Response(id, response) => {
                 self.coordinator
@@ -56,17 +57,17 @@ impl Node {
                 self.on_reply(from, id, reply);
             }
             Message::Abandon(ids) => {
-                let ids = BTreeSet::from_iter(ids);
-                let is_gone = |reply_to| match reply_to {
-                    ReplyTo::Node(node, id) => node == from && ids.contains(&id),
-                    ReplyTo::Client(_) | ReplyTo::Internal => false,
-                };
-                self.coordinator.abandon(&mut self.cx, is_gone);
+                let ids: BTreeSet<_> = ids.into_iter().collect();
+                self.coordinator
+                    .abandon(&mut self.cx, |reply_to| match reply_to {
+                        ReplyTo::Node(node, id) => node == from && ids.contains(&id),
+                        ReplyTo::Client(_) | ReplyTo::Internal => false,
+                    });
             }
         }
     }
 
-    /// Checks a request of another node to this node as a replica, and carries it out.
+    /// Validates and executes another node's request to the local replica.
     pub(crate) fn on_peer_request(
         &mut self,
         from: NodeId,
@@ -75,22 +76,23 @@ impl Node {
         request: ReplicaRequest,
         arrival: DispatchKind,
     ) {
-        // The node may have heard of a new level while the request was parked.
+        // The node may have learned of an unsupported feature level while the request was parked.
         if self.unsupported_feature_level.is_some() {
             return;
         }
-        // This check must come before those of the layout. Without the bucket's entry, this node
+        // This check must precede the layout checks, because without the bucket's entry this node
         // may not know that it is a replica for the bucket.
         if self.cx.is_for_unknown_generation(&request) {
             return self.schema.park(&mut self.cx, from, id, header, request);
         }
         let owns_request_target = self.cx.owns_request_target(&request);
         let is_current = header.layout_version == self.cx.layouts.version();
-        if !self.cx.fits(&header, &request) || (!owns_request_target && !is_current) {
+        if !self.cx.accepts_layout_version(&header, &request)
+            || (!owns_request_target && !is_current)
+        {
             return self.cx.reject_wrong_layout(from, id);
         }
-        // Reject the request, because this node is not a replica for the key. No read would
-        // ask this node for what it stored.
+        // This node is not a replica for the key, so no read would ever find what it stored.
         if !owns_request_target {
             // The sender may know a bucket that this node does not know yet.
             self.cx.retry_bucket_table(from);
@@ -121,7 +123,7 @@ impl Node {
         self.serve_or_park(Waiter::Peer(from, id), header, request, arrival);
     }
 
-    /// Like [`Node::on_peer_request`], for a request of this node to itself.
+    /// Like [`Node::on_peer_request`], for a request from this node to itself.
     pub(crate) fn on_own_request(
         &mut self,
         id: RequestId,
@@ -129,8 +131,7 @@ impl Node {
         arrival: DispatchKind,
     ) {
         let version = self.cx.layouts.version();
-        // The partition has moved to other nodes. So this node rejects its own request, as it would
-        // reject one of another node.
+        // If the partition has moved to other nodes, reject the request just like one from a peer.
         if !self.cx.owns_request_target(&request) {
             let rejected = ReplicaReply::Rejected(Rejection::LayoutMismatch { version });
             return self.cx.enqueue(LocalMessage::Reply(id, rejected));
@@ -142,22 +143,22 @@ impl Node {
         self.serve_or_park(Waiter::Local(id), header, request, arrival);
     }
 
-    /// Handles the parked requests whose bucket generations are known now.
-    pub(super) fn handle_parked(&mut self) {
+    /// Resumes the requests that were parked for a bucket generation that is now known.
+    pub(super) fn resume_schema_waiters(&mut self) {
         for (from, message) in self.schema.resume_parked(&mut self.cx) {
             self.on_message(from, message);
         }
     }
 
-    /// Handles a request to this node as a replica.
+    /// Executes a request to the local replica.
     pub(crate) fn on_replica_request(
         &mut self,
         waiter: Waiter,
         header: &Header,
         request: ReplicaRequest,
     ) {
-        // A request has a deadline if a client waits for it. The others, such as handoff and
-        // repair, continue in superseded generations.
+        // A request has a deadline if a client is waiting for it. Other requests, such as handoff
+        // and repair, are also served in superseded generations.
         let is_awaited = || match waiter {
             Waiter::Peer(..) => header.timeout_ms > 0,
             Waiter::Local(id) => self.coordinator.deadline_of(id).is_some(),
@@ -165,7 +166,7 @@ impl Node {
         let buckets = &self.cx.buckets;
         let reject = |id, keyspace| {
             let rejection = buckets.reject_stale(id, keyspace)?;
-            (is_awaited() || buckets.is_over(id, keyspace)).then_some(rejection)
+            (is_awaited() || buckets.is_generation_dropped(id, keyspace)).then_some(rejection)
         };
         let stale = match &request {
             ReplicaRequest::Merge(merge) => {
@@ -202,15 +203,15 @@ impl Node {
                 }
             }
             ReplicaRequest::Bucket(entry) => {
-                if let Some((waiter, reply)) = self.cx.on_entry(waiter, *entry) {
+                if let Some((waiter, reply)) = self.cx.on_bucket_entry(waiter, *entry) {
                     self.cx.reply(waiter, reply);
                 }
-                self.handle_parked();
+                self.resume_schema_waiters();
             }
             ReplicaRequest::Buckets(message) => {
-                let table = self.cx.table(&message);
-                // If the sender is in no live layout, no other node asks it for its bucket table.
-                // So this node does.
+                let table = self.cx.bucket_table_reply(&message);
+                // No other node requests the bucket table of a sender that is in no live layout, so
+                // request it here.
                 if let Waiter::Peer(from, _) = waiter
                     && !self.cx.peers.contains_key(&from)
                     && message.digest != self.cx.buckets.digest()
@@ -249,7 +250,7 @@ impl Node {
     fn on_merge(&mut self, waiter: Waiter, merge: &MergeRequest) {
         if let Some(missing) = self.cx.replica.missing_dependencies(merge) {
             self.cx.emit(Event::DependenciesMissing);
-            self.cx.note_rejected(merge);
+            self.cx.record_rejected_merge(merge);
             let reply = ReplicaReply::MissingDependencies(Box::new(missing));
             return self.cx.reply(waiter, reply);
         }
@@ -276,9 +277,9 @@ impl Node {
         }
     }
 
-    /// Handles the messages of this node to itself.
-    pub(crate) fn on_local(&mut self) {
-        while let Some(local) = self.cx.next_local() {
+    /// Processes the queued messages from this node to itself.
+    pub(crate) fn process_local_messages(&mut self) {
+        while let Some(local) = self.cx.pop_local_message() {
             match local {
                 LocalMessage::Request(id, ReplicaRequest::Scan(scan)) => {
                     if let Some(deadline) = self.coordinator.deadline_of_scan(id) {
@@ -286,7 +287,8 @@ impl Node {
                             .on_scan(&mut self.cx, Waiter::Local(id), deadline, &scan);
                     }
                 }
-                // The read before a write that was parked. It must not wait behind later writes.
+                // This is the read that precedes a parked write, and must not wait behind later
+                // writes.
                 LocalMessage::Request(id, request) if self.coordinator.has_waited_for_disk(id) => {
                     self.on_own_request(id, request, DispatchKind::Resumed);
                 }
@@ -301,7 +303,7 @@ impl Node {
                 }
                 LocalMessage::Write(id, write) => match self.cx.apply_client_write(&write) {
                     Ok((due, written)) => {
-                        self.coordinator.count_replies(id, &written);
+                        self.coordinator.account_reply_bytes(id, &written);
                         self.cx.enqueue(LocalMessage::Written(id, written));
                         if let Some((waiter, synced)) =
                             due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Local(id)))
@@ -315,7 +317,7 @@ impl Node {
                     }
                     Err(LocalWriteError::NeedsQuorumRead(keys)) => {
                         self.coordinator
-                            .read_expired(&mut self.cx, id, write, &keys);
+                            .pre_read_expired_keys(&mut self.cx, id, write, &keys);
                     }
                 },
                 LocalMessage::Resume(id) => self.coordinator.resume(&mut self.cx, id),
@@ -323,7 +325,8 @@ impl Node {
                 LocalMessage::Written(id, written) => {
                     self.coordinator.replicate(&mut self.cx, id, written)
                 }
-                // The write was not sent to any replica yet. So the client may get a rejection.
+                // The write has not been sent to any replica yet, so it is safe to report a
+                // rejection.
                 LocalMessage::WriteRejected(id, rejection) => {
                     match rejection {
                         Rejection::ConditionFailed(_) => self.cx.emit(Event::ConditionFailed),
@@ -338,7 +341,7 @@ impl Node {
         }
         for keyspace in self.cx.take_new_keyspaces() {
             self.anti_entropy
-                .compare_soon(&mut self.cx, |vnode, _| vnode.keyspace == keyspace);
+                .schedule_comparisons(&mut self.cx, |vnode, _| vnode.keyspace == keyspace);
         }
     }
 
@@ -348,9 +351,9 @@ impl Node {
             if let Some(peer) = self.cx.peers.get_mut(&from) {
                 peer.table_retry = Default::default();
             }
-            self.cx.on_table(entries.unwrap_or_default());
+            self.cx.merge_bucket_table(entries.unwrap_or_default());
             self.membership.on_table_compared(from, id);
-            return self.handle_parked();
+            return self.resume_schema_waiters();
         }
         let proposers = &mut self.coordinator.proposers;
         if proposers.awaits(id) || matches!(reply, ReplicaReply::Vote(_)) {
@@ -367,7 +370,7 @@ impl Node {
             // If the entry cannot be stored, continue without it. Another node will send it again.
             let _ = self.cx.merge_entry((**entry).clone());
         }
-        self.cx.timeouts.responded(self.cx.now, id, from);
+        self.cx.timeouts.record_response(self.cx.now, id, from);
         if self
             .handoff
             .on_handoff_reply(&mut self.cx, from, id, &reply)
@@ -380,7 +383,7 @@ impl Node {
         self.coordinator.on_reply(&mut self.cx, from, id, reply);
     }
 
-    /// A node went down. Requests do not wait for it any longer.
+    /// Handles a node becoming unreachable, so that requests stop waiting for it.
     pub(crate) fn on_down(&mut self, node: NodeId) {
         let is_unplanned = self.cx.is_up(node) && !self.cx.is_stopping(node);
         if is_unplanned && !self.cx.monitoring.is_idle(node) {
@@ -412,7 +415,7 @@ impl Node {
                 peer.up = false;
                 peer.disconnects += 1;
                 peer.health.on_down(peer.stopping_until > self.cx.now);
-                peer.stats.reconnected();
+                peer.stats.on_reconnect();
             }
             _ => return,
         }
@@ -427,9 +430,9 @@ impl Node {
         self.coordinator.on_replica_lost(&mut self.cx, node);
     }
 
-    /// If another node has sent a write that this node must relay, sends it to the other replicas.
-    /// Returns the node to which the reply to this message belongs. This is the sender, or the
-    /// coordinator if the sender only relayed its write.
+    /// Forwards a write to the other replicas if this node is its relay. Returns the node that
+    /// should get the reply to this message: the sender, or the coordinator if the sender only
+    /// relayed the write.
     pub(crate) fn relay(&mut self, from: NodeId, message: &mut Message) -> NodeId {
         let Message::Replica(id, header, ReplicaRequest::Merge(merge)) = message else {
             return from;
@@ -438,8 +441,9 @@ impl Node {
         if let Some(coordinator) = merge.route.coordinator.take() {
             return coordinator;
         }
-        let (others, lost): (Vec<_>, Vec<_>) = receivers.partition(|node| self.cx.is_up(*node));
-        for node in others {
+        let (reachable, unreachable_nodes): (Vec<_>, Vec<_>) =
+            receivers.partition(|node| self.cx.is_up(*node));
+        for node in reachable {
             self.cx.emit(Event::Relayed);
             let merge = MergeRequest {
                 route: Route {
@@ -452,8 +456,8 @@ impl Node {
             self.cx
                 .send(node, Message::Replica(*id, header.clone(), request));
         }
-        if !lost.is_empty() {
-            let reply = ReplicaReply::NotForwarded(lost);
+        if !unreachable_nodes.is_empty() {
+            let reply = ReplicaReply::NotForwarded(unreachable_nodes);
             self.cx.send(from, Message::Reply(*id, reply));
         }
         from

@@ -1,23 +1,21 @@
-//! The state machine of one node. It passes each input to the components that handle it.
+//! The state machine of one node, which dispatches each input to the components that handle it.
 //!
 //! [`Node`] owns the shared context and the state of each component. Components such as `gc` and
-//! `anti_entropy` do not know each other. If one of them must learn what another one found, the
-//! node tells it.
+//! `anti_entropy` do not depend on each other; the node passes results from one to another.
 //!
-//! Only code that needs several components belongs here, such as the switch to a new layout. A
-//! decision of one mechanism belongs in the folder of that mechanism. State that several components
-//! share belongs in `context`.
+//! Only code that needs several components belongs here, such as the switch to a new layout. Logic
+//! specific to one mechanism belongs in that mechanism's module, and shared state in `context`.
 //!
-//! - `requests` begins requests, and handles timers.
+//! - `requests` starts requests, and handles timers.
 //! - `messages` handles the messages of other nodes, and the loss of a node.
 //! - `layouts` handles messages about layouts, and switches to new ones.
 //! - `lifecycle` handles the handshakes of nodes that have started empty or have lost state.
 //! - `background` runs the next step of background work, and `maintenance` handles its messages.
 //! - `slices` runs the next slice of a long job.
-//! - `prefetch` lets work wait until its rows are in memory.
+//! - `prefetch` suspends work until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
 //! - `keyspace_sizes` estimates the bytes of each keyspace.
-//! - `status` shows the state of the node to the driver, and `inspector` shows more to tests.
+//! - `status` exposes the node's state to the driver, and `inspector` exposes more to tests.
 
 mod background;
 mod inspector;
@@ -32,7 +30,7 @@ mod requests;
 mod slices;
 mod status;
 
-use quorate_protocol::{LIST_KEYS_DEFAULT, ListRequest, Rejection, ReplicaReply, Request};
+use quorate_protocol::{LIST_KEYS_DEFAULT, Rejection, ReplicaReply, Request};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{RngCore, SeedableRng};
@@ -87,21 +85,21 @@ pub struct Node {
     pub(crate) scrub: Scrubber,
     pub(crate) progress: ProgressTracker,
     pub(crate) keyspace_sizes: KeyspaceSizeEstimator,
-    /// What the driver waits for before this node is ready.
+    /// The reason why the driver is not yet ready to serve requests, if any.
     pub(crate) awaited: Option<String>,
     /// See [`Node::unsupported_feature_level`].
     pub(crate) unsupported_feature_level: Option<u32>,
 }
 
 impl Node {
-    /// Creates a node over this storage. All other nodes are down until the driver says otherwise.
-    /// `seed` must be a fresh random number at every start, because actor ids come from it (rule
-    /// R1).
+    /// Creates a node on top of `storage`. All other nodes are considered down until the driver
+    /// reports them up. `seed` must be a fresh random number at every start, because actor ids are
+    /// derived from it (rule R1).
     ///
     /// # Errors
-    /// A sentence that gives the reason: the bucket defaults make no valid keyspace, this node
-    /// must not start with the given layout, or its stored data cannot be read or belongs to
-    /// another cluster.
+    /// Returns a message if the bucket defaults do not form a valid keyspace, if this node must not
+    /// start with the given layout, or if its stored data is unreadable or belongs to another
+    /// cluster.
     pub fn new(
         config: Config,
         layout: Layout,
@@ -117,8 +115,8 @@ impl Node {
         let buckets = BucketCatalog::load(&config, &layouts, loader.buckets()?)?;
         let promised = loader.layout_promise()?;
         let mut rng = ChaCha12Rng::from_seed(seed);
-        // Request ids begin at a random number. So a late response to a request from before a
-        // restart matches no request of this run.
+        // Request ids start at a random number, so that a late response to a request from before a
+        // restart matches no current request.
         let next_id = rng.next_u64() >> 1;
         let lifecycle = Lifecycle::new(loader.lifecycle().map_err(|e| e.to_string())?, next_id);
         let mut replica_seed = [0; 32];
@@ -155,8 +153,8 @@ impl Node {
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
         node.cx.resume_bucket_purges().map_err(|e| e.to_string())?;
         for vnode in &own {
-            // A clock with many holes has many rows. If it were read at its first use, requests
-            // would wait for it. After a failure, it is read again then.
+            // Preload the dot clocks: one with many gaps spans many rows, and loading it on first
+            // use would delay requests. If this fails, the clock is loaded on first use after all.
             let _ = node.cx.replica.load_vnode(*vnode);
         }
         node.cx
@@ -174,11 +172,11 @@ impl Node {
         if !has_votes {
             node.cx.replica.delete_acceptor_rows();
         }
-        // The only node of a cluster has nothing to compare.
+        // A single-node cluster has no peers to wait for.
         node.cx.advance_lifecycle();
         node.membership.begin_bootstrap(&mut node.cx);
         node.anti_entropy.begin_final_syncs(&node.cx);
-        node.cx.begin_regions();
+        node.cx.init_region_tracking();
         node.membership
             .load_keyspace_purges(&node.cx)
             .map_err(|e| e.to_string())?;
@@ -187,8 +185,8 @@ impl Node {
         Ok(node)
     }
 
-    /// The feature level of the cluster, if this node does not know it. The driver must stop the
-    /// node then, because it cannot take part in the cluster.
+    /// Returns the cluster's feature level if this node does not support it. The driver must then
+    /// stop the node, because it cannot take part in the cluster.
     pub fn unsupported_feature_level(&self) -> Option<u32> {
         self.unsupported_feature_level
     }
@@ -206,25 +204,30 @@ impl Node {
         let is_wake = matches!(input, Input::Wake);
         match input {
             Input::Request(caller, mut header, request) => {
-                // Only a forwarding node may overrule an owner that steps aside.
+                // Only a forwarding node may force a request on an owner that is deferring to
+                // another.
                 header.is_last_resort = false;
-                // An export or a backup must not slow itself down.
-                let is_bulk =
-                    |list: &ListRequest| list.limit > LIST_KEYS_DEFAULT || list.partition.is_some();
-                if !matches!(&request, Request::List(list) if is_bulk(list)) {
+                // Bulk listings do not count as load, or an export or backup would throttle itself.
+                let is_bulk_listing = match &request {
+                    Request::List(list) => {
+                        list.limit > LIST_KEYS_DEFAULT || list.partition.is_some()
+                    }
+                    _ => false,
+                };
+                if !is_bulk_listing {
                     self.cx.scheduler.note_request(now);
                 }
-                self.begin(ReplyTo::Client(caller), header, request);
+                self.begin_request(ReplyTo::Client(caller), header, request);
             }
             Input::ClientsGone(gone) => {
-                let is_gone = |reply_to| match reply_to {
-                    ReplyTo::Client(caller) => gone.contains(&caller),
-                    ReplyTo::Node(..) | ReplyTo::Internal => false,
-                };
-                self.coordinator.abandon(&mut self.cx, is_gone);
+                self.coordinator
+                    .abandon(&mut self.cx, |reply_to| match reply_to {
+                        ReplyTo::Client(caller) => gone.contains(&caller),
+                        ReplyTo::Node(..) | ReplyTo::Internal => false,
+                    });
             }
             Input::Message(from, message) => self.on_message(from, message),
-            Input::MergeDropped(merge) => self.cx.note_rejected(&merge),
+            Input::MergeDropped(merge) => self.cx.record_rejected_merge(&merge),
             Input::Durable(durable_up_to) => {
                 self.cx.on_durable(durable_up_to);
                 if let Some(layouts) = self.membership.take_durable_layouts(&mut self.cx) {
@@ -238,16 +241,16 @@ impl Node {
                 }
             }
             Input::Prefetched => {
-                self.continue_parked();
+                self.resume_prefetched();
                 self.anti_entropy.on_prefetched(&mut self.cx);
             }
             Input::Up(node) => {
                 // Exchange layouts with a node that is in no layout known here, because one of the
                 // two may not know the latest layout. After the first layout change, exchange them
                 // with every node, because this node may have missed a later change.
-                let is_stranger = !self.cx.peers.contains_key(&node);
-                let is_old = self.cx.layouts.version() > 1;
-                if self.cx.reachable.insert(node) && (is_stranger || is_old) {
+                let is_unknown = !self.cx.peers.contains_key(&node);
+                let has_layout_changed = self.cx.layouts.version() > 1;
+                if self.cx.reachable.insert(node) && (is_unknown || has_layout_changed) {
                     self.cx.announce_layouts(node);
                 }
                 self.coordinator
@@ -261,11 +264,14 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
-                    // An idle peer may have sent its report already, and does not repeat it soon.
-                    peer.full.take_if(|_| !self.cx.monitoring.is_idle(node));
+                    // Keep an idle peer's report: it may have arrived already, and is not repeated
+                    // soon.
+                    if !self.cx.monitoring.is_idle(node) {
+                        peer.full = None;
+                    }
                     peer.is_known = true;
                     peer.stopping_until = Time::default();
-                    peer.stats.reconnected();
+                    peer.stats.on_reconnect();
                     self.cx.count_health_votes();
                     self.cx.compare_clocks();
                     self.handoff.forget(&mut self.cx, node);
@@ -285,21 +291,22 @@ impl Node {
                 }
             }
             Input::HostStats(host_stats) => {
-                let full = host_stats.full();
+                let full = host_stats.low_disk_space();
                 let have_reads_changed = host_stats.reads_hang != self.cx.host_stats.reads_hang;
                 if full.is_some() != self.cx.replica.is_full() || have_reads_changed {
-                    // Other nodes route and reject requests by this report.
+                    // Report the change immediately, because other nodes route and reject requests
+                    // based on it.
                     self.commit_report_at = now;
                 }
                 self.cx.replica.set_full(full);
-                // A full peer frees its space only with the confirmations of this node.
-                let is_short = host_stats.is_low_on_space()
+                // A full peer can free space only if this node confirms its tombstones.
+                let is_low_on_space = host_stats.is_low_on_space()
                     || self
                         .cx
                         .peers
                         .values()
                         .any(|peer| peer.up && peer.full.is_some());
-                self.cx.scheduler.set_low_on_space(is_short);
+                self.cx.scheduler.set_low_on_space(is_low_on_space);
                 self.cx.replica.reclaim_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),
                     is_nearly_full: full.is_some(),
@@ -319,8 +326,8 @@ impl Node {
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.reroute_parked_writes(&mut self.cx);
-                    self.on_local();
-                    self.continue_parked();
+                    self.process_local_messages();
+                    self.resume_prefetched();
                 }
                 self.sweeper.step(&mut self.cx);
             }
@@ -333,30 +340,31 @@ impl Node {
             }
             Input::Drain => self.coordinator.drain(&mut self.cx),
         }
-        self.on_local();
+        self.process_local_messages();
         self.on_timers();
-        // Background work runs only on a wake. Otherwise a stream of inputs, or the disk progress
-        // that one slice causes, would start the next slice at once.
+        // Background work runs only on `Input::Wake`. Otherwise a stream of inputs, or the disk
+        // progress caused by one slice, would start the next slice immediately.
         if is_wake {
             self.on_maintenance();
-            self.on_background();
-            self.on_local();
+            self.run_background_step();
+            self.process_local_messages();
         }
-        self.on_ownership();
+        self.advance_owners_and_proposers();
         self.coordinator.confirm_shutdowns(&mut self.cx);
         self.cx.replica.request_group_commit(now);
         self.report_expired();
         self.report_corruption();
     }
 
-    /// Reports each change in these buckets from now on, as [`Output::Changed`], and in no others.
+    /// Sets the buckets whose changes are reported as [`Output::Changed`], replacing the previous
+    /// set.
     pub fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
         self.cx.replica.listen_to(buckets);
     }
 
-    /// Hands the disk thread all batches that were committed since the last call. The driver calls
-    /// this once it has passed on all waiting inputs. It passes the returned input to
-    /// [`Node::handle`], and repeats both until nothing is returned.
+    /// Submits all batches committed since the last call to the disk thread. The driver calls this
+    /// after it has delivered all pending inputs. It passes the returned input to [`Node::handle`],
+    /// and repeats both steps until this returns `None`.
     #[must_use = "the result must be passed back as an input"]
     pub fn submit(&mut self) -> Option<Input> {
         self.cx.replica.submit().map(|event| match event {
@@ -365,18 +373,19 @@ impl Node {
         })
     }
 
-    /// When to call [`Node::handle`] with [`Input::Wake`] if no other input comes before.
+    /// Returns when to call [`Node::handle`] with [`Input::Wake`], unless another input arrives
+    /// first.
     #[must_use]
     pub fn wake_at(&self) -> Option<Time> {
         let timer = self.coordinator.wake_at();
-        let waited = self
+        let deadlines = self
             .next_steps()
             .map(|(_, at)| at)
             .chain(timer)
             .chain(self.cx.parked.expires_at())
-            .chain(self.maintenance_at())
+            .chain(self.maintenance_due_at())
             .chain(self.cx.replica.group_commit_at())
-            .chain(self.schema.parked_at());
-        Some(waited.fold(self.schema.compare_at(), Time::min))
+            .chain(self.schema.parked_due_at());
+        Some(deadlines.fold(self.schema.next_comparison_at(), Time::min))
     }
 }

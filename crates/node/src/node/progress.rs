@@ -7,25 +7,25 @@ use quorate_protocol::{MaintenanceProgress, MaintenanceTask};
 use crate::node::Node;
 use crate::time::Time;
 
-/// The work that is under way.
+/// Tracks the progress of each running maintenance task.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressTracker(BTreeMap<MaintenanceTask, ProgressCounter>);
 
-/// Amounts of one kind of work, in its own unit: keys or partitions.
+/// The progress of one task, in that task's unit: keys or partitions.
 #[derive(Debug)]
 struct ProgressCounter {
     since: Time,
-    /// The amount that was done at `since`. It does not count for the speed.
+    /// The amount that was already done at `since`. It is excluded from the rate.
     done_before: u64,
     done: u64,
     left: u64,
 }
 
 impl ProgressTracker {
-    /// Notes how much of some work is left. 0 ends the work. If the amount has grown, there is more
-    /// work than before, and the speed stays valid. If `left` is only an estimate, `done` must say
-    /// how much is done.
-    fn note(&mut self, now: Time, work: MaintenanceTask, done: Option<u64>, left: u64) {
+    /// Records how much of a task is left; 0 ends the task. An increase is treated as additional
+    /// work, so the measured rate remains valid. If `left` is only an estimate, `done` must give
+    /// the completed amount.
+    fn record_remaining(&mut self, now: Time, work: MaintenanceTask, done: Option<u64>, left: u64) {
         if left == 0 {
             self.0.remove(&work);
             return;
@@ -40,7 +40,7 @@ impl ProgressTracker {
         measured.left = left;
     }
 
-    /// The work that is under way.
+    /// Returns the progress and estimated remaining time of each running task.
     pub(crate) fn report(&self, now: Time) -> Vec<MaintenanceProgress> {
         let all = self.0.iter().map(|(work, measured)| {
             let ProgressCounter { done, left, .. } = *measured;
@@ -57,12 +57,12 @@ impl ProgressTracker {
 }
 
 impl Node {
-    /// Measures what is left of each kind of work. Call this once a second.
+    /// Measures the remaining work of each maintenance task. Call this once a second.
     pub(crate) fn measure_progress(&mut self) {
         let cx = &self.cx;
-        let (copied, to_copy) = self.anti_entropy.measure_copy(cx).unwrap_or_default();
+        let (copied, to_copy) = self.anti_entropy.streaming_progress(cx).unwrap_or_default();
         self.progress
-            .note(cx.now, MaintenanceTask::Copy, Some(copied), to_copy);
+            .record_remaining(cx.now, MaintenanceTask::Copy, Some(copied), to_copy);
         let own = cx.own_vnodes();
         let unloaded = own.iter().filter(|v| cx.replica.hashes(**v).is_none());
         for (work, left) in [
@@ -70,7 +70,7 @@ impl Node {
             (MaintenanceTask::Purge, cx.jobs.partitions_to_purge() as u64),
             (MaintenanceTask::Scrub, self.scrub.vnodes_left() as u64),
         ] {
-            self.progress.note(cx.now, work, None, left);
+            self.progress.record_remaining(cx.now, work, None, left);
         }
     }
 }
@@ -80,17 +80,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_left_follows_from_the_speed_so_far() {
+    fn remaining_time_is_estimated_from_the_rate_so_far() {
         let at = |seconds: u64| Time(seconds * 1_000_000);
         let mut progress = ProgressTracker::default();
-        let mut shown = |seconds, left| {
-            progress.note(at(seconds), MaintenanceTask::Purge, None, left);
+        let mut report_after = |seconds, left| {
+            progress.record_remaining(at(seconds), MaintenanceTask::Purge, None, left);
             let work = progress.report(at(seconds)).pop()?;
             Some((work.percent, work.remaining_seconds))
         };
-        assert_eq!(shown(5, 400), Some((0, None)));
-        assert_eq!(shown(15, 300), Some((25, Some(30))));
-        assert_eq!(shown(15, 900), Some((10, Some(90))));
-        assert_eq!(shown(99, 0), None);
+        assert_eq!(report_after(5, 400), Some((0, None)));
+        assert_eq!(report_after(15, 300), Some((25, Some(30))));
+        assert_eq!(report_after(15, 900), Some((10, Some(90))));
+        assert_eq!(report_after(99, 0), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Begins the requests of clients, and handles the timers that are due.
+//! Starts client requests, and handles the timers that are due.
 //!
 //! The coordinator handles most requests. This module handles requests for the status, the
 //! readiness, the bootstrap throttle or a new layout, because they also need other components.
@@ -16,9 +16,9 @@ use crate::feature_levels::newest;
 use crate::node::Node;
 
 impl Node {
-    /// Begins a request of a client, or one that another node forwards.
-    pub(crate) fn begin(&mut self, reply_to: ReplyTo, header: Header, request: Request) {
-        let begun = match request {
+    /// Starts a request from a client, or one forwarded by another node.
+    pub(crate) fn begin_request(&mut self, reply_to: ReplyTo, header: Header, request: Request) {
+        let result = match request {
             Request::Describe => {
                 let me = self.cx.layouts.node(self.cx.config.me);
                 let description = DescribeResponse {
@@ -41,43 +41,42 @@ impl Node {
                 Ok(())
             }
             Request::Notify(_) => {
-                let why = "notifications are not supported by this node";
-                Err(Rejection::InvalidArgument(why.to_owned()))
+                let reason = "notifications are not supported by this node";
+                Err(Rejection::InvalidArgument(reason.to_owned()))
             }
             Request::Revocations | Request::Revoke(_) => {
-                let why = "revocations are not supported by this node";
-                Err(Rejection::InvalidArgument(why.to_owned()))
+                let reason = "revocations are not supported by this node";
+                Err(Rejection::InvalidArgument(reason.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),
             request => self
                 .coordinator
                 .accept(&mut self.cx, reply_to, header, request),
         };
-        if let Err(rejection) = begun {
+        if let Err(rejection) = result {
             Coordinator::reject(&mut self.cx, reply_to, rejection);
         }
     }
 
-    /// Grants and takes ownership of exclusive writes. At a new owner, writes read their keys
-    /// first, until this node has compared its replica with the others. The owners of linearizable
-    /// vnodes also advance their rounds.
-    pub(crate) fn on_ownership(&mut self) {
+    /// Advances write ownership and the Paxos proposers until neither makes progress. On a new
+    /// owner, writes read their keys first, until its replica has been compared with the others.
+    pub(crate) fn advance_owners_and_proposers(&mut self) {
         loop {
-            if let Some(new) = self.coordinator.advance_ownership(&mut self.cx) {
-                for vnode in new {
+            if let Some(vnodes) = self.coordinator.advance_ownership(&mut self.cx) {
+                for vnode in vnodes {
                     self.coordinator.proposers.on_ownership_acquired(vnode);
                     self.anti_entropy
                         .compare_with_neighbours(&mut self.cx, vnode);
                 }
-            } else if let Some(new) = self.coordinator.advance_proposers(&mut self.cx) {
-                for vnode in new {
+            } else if let Some(vnodes) = self.coordinator.advance_proposers(&mut self.cx) {
+                for vnode in vnodes {
                     self.anti_entropy
                         .exchange_with_partners(&mut self.cx, vnode);
                 }
             } else {
                 return;
             }
-            self.on_local();
+            self.process_local_messages();
         }
     }
 
@@ -85,11 +84,11 @@ impl Node {
     pub(crate) fn resume_stalled_logs(&mut self) {
         for get in self.cx.gets_for_stalled_logs() {
             self.cx.emit(Event::StalledLogResumed);
-            self.begin(ReplyTo::Internal, Header::default(), Request::Get(get));
+            self.begin_request(ReplyTo::Internal, Header::default(), Request::Get(get));
         }
     }
 
-    /// This node's status.
+    /// Builds this node's status report.
     pub(crate) fn own_status(&mut self) -> NodeStatus {
         let maintenance = MaintenanceStatus {
             keys_with_tombstones: self.cx.keys_with_tombstones(),
@@ -98,8 +97,12 @@ impl Node {
         let keyspaces = self.keyspace_statuses();
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
         let keys = self.cx.keys_held();
-        let unhealthy = self.cx.health.unhealthy();
-        let unhealthy = Vec::from_iter(unhealthy.map(|(node, s)| (node.0, s.text().to_owned())));
+        let unhealthy: Vec<_> = self
+            .cx
+            .health
+            .unhealthy()
+            .map(|(node, s)| (node.0, s.text().to_owned()))
+            .collect();
         let monitored = self.cx.monitoring.monitored();
         let has_idle_peers = self.cx.peers.keys().any(|node| !monitored.contains(node));
         let monitored = has_idle_peers.then(|| monitored.iter().map(|node| node.0).collect());
@@ -128,7 +131,7 @@ impl Node {
             in_flight: self.coordinator.in_flight() as u64,
             unreachable: peers.map(|(node, _)| self.cx.name_of(*node)).collect(),
             clock_s: self.cx.host_stats.clock_ms / 1_000,
-            // Report no fault if the node has just not heard of any other clock yet.
+            // Report no fault if the node merely has not received any peer's clock yet.
             clock_fault: match self.cx.clock_state() {
                 ClockState::Skewed(_) | ClockState::OutvotedBeforeRestart => self.cx.clock_fault(),
                 _ => None,
@@ -153,8 +156,11 @@ impl Node {
             leaving_buckets: self
                 .cx
                 .buckets
-                .names_with(KeyspaceCoverage::LastRegionRetiring),
-            uncovered_buckets: self.cx.buckets.names_with(KeyspaceCoverage::NoReplicas),
+                .bucket_names_with_coverage(KeyspaceCoverage::LastRegionRetiring),
+            uncovered_buckets: self
+                .cx
+                .buckets
+                .bucket_names_with_coverage(KeyspaceCoverage::NoReplicas),
             keyspaces,
             has_failed_disk: self.cx.replica.disk_failure().is_some(),
             are_hints_full: self
@@ -170,13 +176,13 @@ impl Node {
         while let Some((id, timer)) = self.coordinator.next_timer(&mut self.cx) {
             self.coordinator.on_timer(&mut self.cx, id, timer);
             if timer == Timer::Deadline
-                && let Some(timeout) = self.membership.time_out(id)
+                && let Some(timeout) = self.membership.on_proposal_timeout(id)
             {
                 self.coordinator.finish(&mut self.cx, id, timeout);
             }
-            self.on_local();
+            self.process_local_messages();
         }
-        self.schema.compare_tables_in_turn(&mut self.cx);
+        self.schema.compare_with_next_peer(&mut self.cx);
         self.schema.expire_parked(&mut self.cx);
         if self
             .cx
@@ -184,7 +190,7 @@ impl Node {
             .expires_at()
             .is_some_and(|at| at <= self.cx.now)
         {
-            self.continue_parked();
+            self.resume_prefetched();
         }
     }
 }

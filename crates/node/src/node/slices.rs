@@ -1,11 +1,10 @@
-//! Runs the next time slice of a cooperatively scheduled job. `context::jobs` has the queue.
+//! Runs the next time slice of a cooperatively scheduled job. The queue is in `context::jobs`.
 //!
-//! Most jobs are carried out by the component that they belong to. The slices of the rebuild of a
-//! clock are here, because their result affects several components.
+//! Most jobs are executed by the component that they belong to. The dot clock rebuild runs here,
+//! because its result affects several components.
 
 use std::time::Duration;
 
-use quorate_ring::KeyspaceId;
 use quorate_storage::Priority;
 
 use crate::api::{Event, WorkClass};
@@ -17,16 +16,16 @@ use crate::node::Node;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::recovery::rebuild::RebuildJob;
 
-/// Jobs that delete data may fill one part in this many of the queue of the disk. They are faster
-/// than compactions, and with the whole queue, the node would reject the writes of clients.
+/// Deletion jobs may fill at most 1/`DELETION_BACKLOG_SHARE` of the disk backlog. They outpace
+/// compaction, and if they filled the whole backlog, the node would reject client writes.
 const DELETION_BACKLOG_SHARE: usize = 32;
 
-/// While requests arrive, a slice that copies records has at most this many units. A request passes
-/// several event loops, and may wait for a slice in each.
+/// The maximum size of a slice that copies records while the node is serving requests, in work
+/// units. A request passes through several event loops, and may wait for a slice in each.
 const BUSY_COPY_UNITS: usize = 128;
 
 impl Node {
-    /// Does a slice of the next job of a class, if one is due.
+    /// Runs one slice of the next job of a class, if one is due.
     pub(super) fn run_slice(&mut self, class: WorkClass) {
         let now = self.cx.now;
         let Some(mut queued) = self.cx.jobs.next_job(now, class) else {
@@ -42,29 +41,32 @@ impl Node {
         } else {
             Priority::Request
         };
-        let wanted = || self.job_prefetch_targets(&mut queued.job);
-        if !queued
+        let may_run = queued
             .prefetch
-            .may_run_for(priority, &self.cx.replica, (), wanted)
-        {
-            // It has not had its turn yet.
+            .may_run_with_priority(priority, &self.cx.replica, (), || {
+                self.job_prefetch_targets(&mut queued.job)
+            });
+        if !may_run {
+            // The job has not run yet, so it keeps its place in the queue.
             return self.cx.jobs.queue.push_front(queued);
         }
         let mut units = self.cx.config.limits.slice_units;
-        let copies = class == WorkClass::BulkScan
+        let copies_records = class == WorkClass::BulkScan
             || matches!(
                 queued.job,
                 Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..)
             );
         // A slice that has waited for the disk uses all its prefetched rows.
-        if copies && self.cx.scheduler.is_busy(now) && !self.cx.replica.has_slow_reads() {
+        if copies_records && self.cx.scheduler.is_busy(now) && !self.cx.replica.has_slow_reads() {
             units = units.min(BUSY_COPY_UNITS);
         }
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),
-            Job::Root(message) => self.cx.replica.root(message, units),
+            Job::Root(message) => self.cx.replica.root_reply(message, units),
             Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
-            Job::Stream(message) => Some(self.anti_entropy.send_page(&self.cx, message, units)),
+            Job::Stream(message) => {
+                Some(self.anti_entropy.read_stream_page(&self.cx, message, units))
+            }
             Job::Parts(_, parts) => parts.slice(&mut self.cx.replica, units),
             Job::Reconcile(_, reconcile) => {
                 let is_late = queued.deadline <= now.after(RESPONSE_TIMEOUT / 2);
@@ -86,13 +88,13 @@ impl Node {
             }
             Job::Tombstones(_, message) => {
                 let waiter = queued.waiter.expect("the job has a requester");
-                let (header, request) = (**message).clone();
+                let (header, request) = message.as_ref().clone();
                 return self.resume_request(waiter, header, request, Duration::ZERO);
             }
             Job::Scrub => {
                 let pruner = &mut self.pruner;
-                return self.scrub.slice(&mut self.cx, |cx, at, record| {
-                    pruner.note_record(cx, at.0, at.1, &at.2, record);
+                return self.scrub.slice(&mut self.cx, |cx, key, record| {
+                    pruner.queue_if_prunable(cx, key.0, key.1, &key.2, record);
                 });
             }
             Job::LoadHashes(vnodes) => {
@@ -147,12 +149,13 @@ impl Node {
 
     /// Deletes some data of a dropped bucket. Returns whether there is more to do.
     fn purge_slice(&mut self, job: &mut BucketPurgeJob) -> bool {
-        let (keyspaces, cx) = (self.keyspaces(), &mut self.cx);
+        let keyspaces = self.cx.keyspace_ids();
+        let cx = &mut self.cx;
         let progress = match job.slice(&mut cx.replica, &keyspaces, &cx.config.limits) {
             Ok(progress) => progress,
             Err(error) => {
                 log_failure!(cx, Cause::from(&error), "failed to purge dropped bucket");
-                // After a permanent error, the purge is tried again after the next start.
+                // After a permanent error, the purge is retried at the next start.
                 if error.is_transient() {
                     cx.jobs.back_off(cx.now);
                 }
@@ -168,17 +171,8 @@ impl Node {
         progress.is_committed && !progress.is_finished
     }
 
-    /// All keyspaces that this node knows.
-    pub(crate) fn keyspaces(&self) -> Vec<KeyspaceId> {
-        self.cx
-            .buckets
-            .placements()
-            .map(|p| p.keyspace_id())
-            .collect()
-    }
-
-    /// Continues to rebuild a dot clock for about `units` units. Returns whether there is more to
-    /// do. At the end, the vnode has a dot clock again, and begins to recover.
+    /// Does about `units` units of work on rebuilding a dot clock. Returns whether work remains.
+    /// When it finishes, the vnode has a dot clock again and starts to recover.
     pub(crate) fn rebuild_slice(&mut self, job: &mut RebuildJob, units: usize) -> bool {
         let vnode = job.vnode;
         if !self.cx.is_replica(vnode) {
@@ -188,15 +182,15 @@ impl Node {
         match job.read(&self.cx.replica, units) {
             Ok(true) => return true,
             Ok(false) => {}
-            Err(error) => return self.cx.rebuild_later(vnode, &error),
+            Err(error) => return self.cx.on_rebuild_error(vnode, &error),
         }
         self.cx.mark_incomplete(&[vnode]);
         if let Err(error) = self.cx.replica.rebuild(vnode, &job.found) {
-            return self.cx.rebuild_later(vnode, &error);
+            return self.cx.on_rebuild_error(vnode, &error);
         }
         self.cx.emit(Event::LossDetected);
         self.anti_entropy
-            .compare_soon(&mut self.cx, |of, _| of == vnode);
+            .schedule_comparisons(&mut self.cx, |candidate, _| candidate == vnode);
         false
     }
 }

@@ -1,12 +1,13 @@
-//! The state of a node that its driver reads. `inspector` has what only tests read.
+//! Accessors through which the driver reads a node's state. Test-only accessors are in `inspector`.
 //!
-//! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
+//! Nothing here affects the node's decisions. [`Node::set_request_log`] only changes what it
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_protocol::{
-    BucketId, ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
+    ExpiredDataUsage, LargeCounterKeys, LargestGroupStats, LargestPartitionStats,
     LayoutHistoryEntry, LayoutReply, LayoutRequest, LifecycleState, LiveLayouts, MaintenanceStatus,
     Message, NonExpiringKeyStats, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request,
     Symptom, VnodeId,
@@ -16,7 +17,7 @@ use quorate_storage::Storage;
 
 use crate::api::{Input, RecordCacheStats, RequestLogConfig, StartCommand};
 use crate::cluster::clocks::ClockState;
-use crate::cluster::layouts::follows;
+use crate::cluster::layouts::check_successor;
 use crate::node::Node;
 use crate::permissions::Permission;
 
@@ -24,13 +25,13 @@ use crate::permissions::Permission;
 const LARGE_COUNTER_BUCKETS_MAX: usize = 16;
 
 impl Node {
-    /// The number of requests that this node coordinates or forwards right now.
+    /// The number of requests that this node is currently coordinating or forwarding.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.coordinator.in_flight()
     }
 
-    /// The number of requests that wait until their rows are read from the disk.
+    /// The number of requests that are waiting for their rows to be read from disk.
     #[must_use]
     pub fn parked(&self) -> usize {
         self.cx.parked.len()
@@ -43,28 +44,27 @@ impl Node {
         self.coordinator.is_drained()
     }
 
-    /// Sets what the driver still waits for before this node can serve requests. `None` for
-    /// nothing.
-    pub fn set_awaited(&mut self, what: Option<String>) {
-        self.awaited = what;
+    /// Sets the reason why the driver is not yet ready to serve requests, or clears it with `None`.
+    pub fn set_not_ready_reason(&mut self, reason: Option<String>) {
+        self.awaited = reason;
     }
 
-    /// Whether this node can serve requests with local quorums. For this, it must reach a majority
-    /// of the nodes in its region. So all nodes of a region stay ready if the region is cut off
-    /// from the others.
+    /// Checks whether this node can serve requests with local quorums, which requires that it reach
+    /// a majority of the nodes in its region. The nodes of a region therefore remain ready when the
+    /// region is partitioned from the others.
     ///
-    /// Every response to the question whether a node is ready comes from here: to clients that
-    /// connect, in the status, in the metrics, and over HTTP.
+    /// This is the single source of readiness for connecting clients, the status, the metrics and
+    /// the HTTP endpoint.
     ///
     /// # Errors
-    /// A sentence that gives the reason.
+    /// Returns the reason why the node is not ready.
     pub fn ready(&self) -> Result<(), String> {
         if let Some(reason) = self.cx.replica.disk_failure() {
             return Err(format!("disk failed: {reason}"));
         }
         if let Some(symptom) = self.symptom()
             && self.cx.health.avoids(self.cx.config.me)
-            // Several slow nodes may only be the replicas of a hot key.
+            // If several nodes are slow, they may simply be the replicas of a hot key.
             && (symptom != Symptom::Slow || self.avoided().len() == 1)
         {
             return Err(format!("unhealthy: {}", symptom.text()));
@@ -79,24 +79,24 @@ impl Node {
         // Check each live layout separately. Otherwise nodes that are joining would raise the
         // majority that the old layout needs.
         let region = self.cx.layouts.node(self.cx.config.me).map(|me| &me.region);
-        for layout in self.cx.layouts.writing() {
+        for layout in self.cx.layouts.live_layouts() {
             let mut nodes: Vec<&NodeSpec> = layout.nodes().iter().collect();
-            // While this node's region is joining, the old layout has no nodes there. Then all its
-            // nodes count.
+            // While this node's region is joining, the old layout has no nodes in it, so all nodes
+            // of that layout count.
             if nodes.iter().any(|node| Some(&node.region) == region) {
                 nodes.retain(|node| Some(&node.region) == region);
             }
             let up = nodes.iter().filter(|n| self.cx.is_up(n.id)).count();
-            let left = nodes.iter().filter(|n| !self.cx.layouts.is_dead(n.id));
-            if up < (nodes.len() / 2 + 1).min(left.count()) {
+            let not_dead = nodes.iter().filter(|n| !self.cx.layouts.is_dead(n.id));
+            if up < (nodes.len() / 2 + 1).min(not_dead.count()) {
                 return Err(format!(
                     "only {up} of {} nodes in the local region are reachable, including this one",
                     nodes.len()
                 ));
             }
         }
-        // The other nodes send the time of their clocks as soon as they are connected. A node that
-        // is in no layout does not get it, and does not need it to forward requests.
+        // Peers send a clock sample as soon as they connect. A node that is in no layout receives
+        // none, and needs none to forward requests.
         let has_peer_up = self.cx.peers.values().any(|peer| peer.up);
         let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
         if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_peer_samples() {
@@ -108,7 +108,7 @@ impl Node {
         self.awaited.clone().map_or(Ok(()), Err)
     }
 
-    /// The lifecycle state, its reason, and the command that ends it, if there is one.
+    /// Describes the lifecycle state, its reason, and any operator command that would end it.
     #[must_use]
     pub fn describe_state(&self) -> String {
         let state = self.state();
@@ -129,33 +129,34 @@ impl Node {
         format!("state is {}: {}{hint}", state.name(), state.reason())
     }
 
-    /// Why this node is unhealthy, if it is. It stays ready if the others cannot do without it.
+    /// Why this node is unhealthy, if it is. An unhealthy node remains ready if the cluster cannot
+    /// avoid it.
     #[must_use]
     pub fn symptom(&self) -> Option<Symptom> {
         let mut unhealthy = self.cx.health.unhealthy();
         unhealthy.find_map(|(node, symptom)| (node == self.cx.config.me).then_some(symptom))
     }
 
-    /// The nodes that this one avoids as coordinators, which may include itself.
+    /// The nodes that this node avoids as coordinators, possibly including itself.
     #[must_use]
     pub fn avoided(&self) -> &[NodeId] {
         self.cx.health.avoided()
     }
 
-    /// The peers whose loss the driver must notice at all times. For other peers, it must notice
-    /// the loss only while a request to them has no response.
+    /// The peers whose failure the driver must always detect. For other peers, it must detect a
+    /// failure only while a request to them is outstanding.
     #[must_use]
     pub fn monitored(&self) -> &BTreeSet<NodeId> {
         self.cx.monitoring.monitored()
     }
 
-    /// The age of the oldest commit that waited for the disk at the latest input.
+    /// The age of the oldest commit that was not yet durable at the latest input.
     #[must_use]
     pub fn disk_lag(&self) -> Duration {
         self.cx.replica.disk_lag(self.cx.now)
     }
 
-    /// The size and the counters of the cache of large collections.
+    /// Returns the size and counters of the cache for large collections.
     #[must_use]
     pub fn record_cache_stats(&self) -> RecordCacheStats {
         self.cx.replica.record_cache_stats()
@@ -167,8 +168,8 @@ impl Node {
         self.cx.replica.storage_for_driver()
     }
 
-    /// Returns the storage, so that the driver can close it. The last commits store the sums of
-    /// the Merkle trees. With them, the next start need not read all leaves.
+    /// Returns the storage so that the driver can close it. First persists the Merkle tree hashes,
+    /// so that the next start does not have to read all leaves.
     #[must_use]
     pub fn into_storage(mut self) -> Box<dyn Storage> {
         let own = self.cx.own_vnodes();
@@ -177,14 +178,14 @@ impl Node {
         self.cx.replica.into_storage()
     }
 
-    /// The size of the writes that wait for this node's disk, in bytes.
+    /// The size of the writes queued for this node's disk, in bytes.
     #[must_use]
     pub fn disk_backlog_bytes(&self) -> u64 {
         self.cx.replica.backlog_bytes() as u64
     }
 
-    /// Whether the disk has a record of the loss that [`Config::loss`](crate::Config::loss)
-    /// reported. From then on, the driver need not report it again.
+    /// Whether the state loss reported through [`Config::loss`](crate::Config::loss) has been
+    /// persisted, after which the driver need not report it again.
     #[must_use]
     pub fn is_loss_recorded(&self) -> bool {
         self.cx.replica.is_loss_recorded()
@@ -192,27 +193,37 @@ impl Node {
 
     // ---- Status ----
 
-    /// The timeout of requests that do not give one.
+    /// The timeout for requests that do not specify one.
     #[must_use]
     pub fn default_timeout(&self) -> Duration {
         self.cx.config.limits.timeout
     }
 
-    /// The time that a request may spend on links without any queue. Between regions, a write may
-    /// be forwarded, and may read first. Within a region, one round trip counts, because its
-    /// measurement grows with the load.
+    /// The network time that a request may need, excluding queueing. A remote region counts as
+    /// three round trips, because a write may be forwarded and may read first. The local region
+    /// counts as one, because its measured round trip time grows with the load.
     #[must_use]
     pub fn network_latency(&self) -> Duration {
-        let trips = |node| if self.cx.is_in_own_region(node) { 1 } else { 3 };
-        // The measurements of idle peers are outdated.
-        let links = self.cx.host_stats.links.iter();
-        let links = links.filter(|(node, _)| !self.cx.monitoring.is_idle(**node));
-        let latencies = links.map(|(node, link)| link.round_trip * trips(*node));
-        latencies.max().unwrap_or_default()
+        self.cx
+            .host_stats
+            .links
+            .iter()
+            // The measurements of idle peers are outdated.
+            .filter(|(node, _)| !self.cx.monitoring.is_idle(**node))
+            .map(|(node, link)| {
+                let round_trips = if self.cx.is_in_own_region(*node) {
+                    1
+                } else {
+                    3
+                };
+                link.round_trip * round_trips
+            })
+            .max()
+            .unwrap_or_default()
     }
 
-    /// The state of this node's maintenance. `keys_with_tombstones` is always 0 here, because
-    /// counting these keys reads the disk. They are counted only when a client asks for the status.
+    /// Returns the status of background maintenance. `keys_with_tombstones` is always 0 here,
+    /// because counting those keys reads the disk and is done only for a client's status request.
     pub fn maintenance_status(&mut self) -> MaintenanceStatus {
         let totals = self.anti_entropy.totals();
         let (done, partitions) = self.cx.bootstrap_progress();
@@ -223,7 +234,7 @@ impl Node {
             exchange_rounds: totals.rounds,
             exchange_bytes: totals.bytes,
             keys_with_tombstones: 0,
-            missing_value_checks_active: self.cx.replica.keys_to_check() as u64,
+            missing_value_checks_active: self.cx.replica.check_queue_len() as u64,
             corrupt_keys: self.cx.replica.corrupt_key_count(),
             recovering: self.recovering_vnodes() as u64,
             catching_up: self.anti_entropy.vnodes_catching_up(&self.cx) as u64,
@@ -237,25 +248,24 @@ impl Node {
         }
     }
 
-    /// The number of vnodes with tombstones that wait for garbage collection.
+    /// The number of vnodes with tombstones awaiting garbage collection.
     #[must_use]
     pub fn vnodes_with_tombstones(&self) -> usize {
         self.cx.replica.vnodes_with_tombstones().len()
     }
 
-    /// The number of vnodes that recover after a loss of state. Vnodes that are being bootstrapped
-    /// do not count.
+    /// The number of vnodes that are recovering from state loss, excluding bootstrapping vnodes.
     pub(crate) fn recovering_vnodes(&self) -> usize {
         self.count_incomplete(|vnode| !self.cx.is_bootstrapping(vnode))
     }
 
-    pub(super) fn count_incomplete(&self, which: impl Fn(VnodeId) -> bool) -> usize {
+    pub(super) fn count_incomplete(&self, predicate: impl Fn(VnodeId) -> bool) -> usize {
         let mut own = self.cx.vnodes_in_use();
-        own.retain(|vnode| !self.cx.replica.is_complete(*vnode) && which(*vnode));
+        own.retain(|vnode| !self.cx.replica.is_complete(*vnode) && predicate(*vnode));
         own.len()
     }
 
-    /// This node's largest partition, as the scrubs since its start found it.
+    /// This node's largest partition, as measured by the scrubs since startup.
     #[must_use]
     pub fn largest_partition(&self) -> Option<LargestPartitionStats> {
         let (largest, average_bytes) = self.cx.replica.largest_partition()?;
@@ -287,10 +297,10 @@ impl Node {
             .collect()
     }
 
-    /// The disk space of expired values that wait for confirmation. `None` if there is none.
+    /// The disk space used by expired values that await confirmation, or `None` if there are none.
     pub(crate) fn expired_space(&self) -> Option<ExpiredDataUsage> {
-        self.cx.buckets.confirming_expiry().next()?;
-        let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
+        self.cx.buckets.buckets_confirming_expiry().next()?;
+        let (blocked_bytes, nodes) = self.expired_data.blocked_backlog(&self.cx);
         let space = ExpiredDataUsage {
             grace_period_bytes: self.cx.replica.grace_period_bytes(),
             blocked_bytes,
@@ -299,26 +309,39 @@ impl Node {
         (space != ExpiredDataUsage::default()).then_some(space)
     }
 
-    /// The bucket that has grown most by keys without an expiry time, if its clients expect
-    /// eviction.
+    /// Returns the bucket that has gained the most keys without a TTL, among the buckets whose
+    /// clients expect eviction.
     pub(crate) fn keys_without_ttl(&self) -> Option<NonExpiringKeyStats> {
-        let grown = self.cx.replica.non_expiring_growth();
-        let kind = |bucket: &BucketId| self.cx.buckets.rules_of(*bucket).properties();
-        let grown = grown.filter(|(bucket, keys)| **keys > 0 && kind(bucket).expects_eviction);
-        let (bucket, keys) = grown.max_by_key(|(_, keys)| **keys)?;
+        let (bucket, keys) = self
+            .cx
+            .replica
+            .non_expiring_growth()
+            .filter(|(bucket, keys)| {
+                **keys > 0
+                    && self
+                        .cx
+                        .buckets
+                        .rules_of(**bucket)
+                        .properties()
+                        .expects_eviction
+            })
+            .max_by_key(|(_, keys)| **keys)?;
         Some(NonExpiringKeyStats {
             bucket: self.cx.buckets.name_of(*bucket)?.to_owned(),
             keys: keys.unsigned_abs(),
         })
     }
 
-    /// The faults that an operator has to fix: a wall clock that is off, or `secret` files that
-    /// differ. Each one is a sentence without the full stop.
+    /// Describes the faults that an operator must fix: a skewed wall clock, or mismatched `secret`
+    /// files. Each description is a sentence without a final period.
     #[must_use]
     pub fn faults(&self) -> Vec<String> {
         let own = self.cx.config.secret.id();
-        let others = self.cx.peers.iter();
-        let others = others.filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
+        let others = self
+            .cx
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.secret.is_some_and(|secret| secret != own));
         let secrets = others.map(|(node, _)| {
             format!(
                 "cluster secret mismatch between {} and {}",
@@ -340,10 +363,10 @@ impl Node {
         ])
     }
 
-    /// The hints that this node holds, counted for each target node.
+    /// The number and size of the hints that this node holds, per target node.
     #[must_use]
     pub fn pending_hints(&self) -> Vec<PendingHints> {
-        let held = self.cx.replica.held().iter();
+        let held = self.cx.replica.hint_usage().iter();
         held.map(|(target, held)| PendingHints {
             node: self.cx.name_of(*target),
             count: held.count,
@@ -360,12 +383,12 @@ impl Node {
         self.cx.region_links()
     }
 
-    /// Sets what to report of single requests from now on.
+    /// Configures which individual requests are logged from now on.
     pub fn set_request_log(&mut self, request_log: RequestLogConfig) {
         self.coordinator.set_request_log(request_log);
     }
 
-    /// The layouts that this node remembers, the latest last. `None` if the disk cannot be read.
+    /// The layout history, oldest first. `None` if the disk cannot be read.
     #[must_use]
     pub fn layout_history(&self) -> Option<Vec<LayoutHistoryEntry>> {
         Some(self.cx.known_layouts().ok()?.history)
@@ -377,13 +400,13 @@ impl Node {
         self.cx.layouts.known()
     }
 
-    /// The layout that clients get.
+    /// The layout that is advertised to clients.
     #[must_use]
     pub fn described_layout(&self) -> &quorate_ring::Layout {
-        self.cx.layouts.reading()
+        self.cx.layouts.read_layout()
     }
 
-    /// How often a bucket was dropped.
+    /// Returns a bucket's generation, which each drop increments.
     #[must_use]
     pub fn generation_of(&self, bucket: &str) -> u32 {
         self.cx.buckets.resolve(bucket).0.generation()
@@ -406,7 +429,9 @@ impl Node {
             Input::Message(_, Message::Replica(_, _, ReplicaRequest::Layout(message))) => {
                 match &**message {
                     LayoutRequest::Announce(received) => known.merged_with(received).is_ok(),
-                    LayoutRequest::Accept(_, proposed) => follows(known.newest(), proposed).is_ok(),
+                    LayoutRequest::Accept(_, proposed) => {
+                        check_successor(known.newest(), proposed).is_ok()
+                    }
                     LayoutRequest::Prepare(..) | LayoutRequest::Summary(_) => true,
                 }
             }

@@ -1,12 +1,12 @@
-//! Repairs corrupt records with the data of other nodes (rule R18).
+//! Repairs corrupt records from the data on other nodes (rule R18).
 //!
-//! A value may exist only on the corrupt replica and in a hint. So the corrupt replica first asks
-//! the fallbacks for hints, and then the other replicas for their records. In the other order, it
-//! could miss a value: a replica could respond before a hint reaches it, and the fallback could
-//! respond after it has deleted the hint.
+//! A value may exist only on the corrupt replica and in a hint, so the corrupt replica first
+//! requests hints from the fallbacks, and then records from the other replicas. The opposite order
+//! could miss a value: a replica could respond before a hint reaches it, and the fallback after it
+//! has deleted the hint.
 //!
-//! A hint can also contain a value that was deleted long ago. So the other replicas vote on the
-//! values that only hints contain, as in a missing-value check (`missing`).
+//! A hint can also contain a value that was deleted long ago, so the other replicas vote on values
+//! found only in hints, as in a missing-value check (`missing`).
 //!
 //! *Invariant:* if a fallback does not respond, a record is repaired only if all other replicas
 //! respond and are intact. Otherwise, the fallback may have the only copy of a value, and the
@@ -33,21 +33,21 @@ use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The most keys that are repaired at the same time.
+/// The maximum number of concurrent repairs.
 const IN_FLIGHT_MAX: usize = 32;
-/// The pause before a failed repair is tried again.
+/// The delay before retrying a failed repair.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// A dot that no node creates. It is added to each vote to learn which replicas are intact. An
-/// intact replica replies that it never saw the dot. The others abstain.
+/// A dot that no node creates. It is added to each vote to identify the intact replicas, which
+/// report it as unseen while the others abstain.
 const NEVER_GENERATED: (u128, u64) = (0, 1);
 
-/// The repairs under way.
+/// The worker that repairs corrupt records.
 #[derive(Debug, Default)]
 pub(crate) struct RecordRepairer {
     in_progress: BTreeMap<OwnedKey, RecordRepairTask>,
     next_at: Time,
-    /// The last key that had its turn. Some records cannot be repaired for a long time, for example
-    /// while another replica is down. So the keys take turns.
+    /// The last key attempted. Keys are repaired round-robin, because some may be unrepairable for
+    /// a long time, for example while another replica is down.
     last: Option<OwnedKey>,
 }
 
@@ -58,46 +58,52 @@ struct RecordRepairTask {
     knows_hints: bool,
     hints: Record,
     /// The dots on which the other replicas vote: those of the values in `hints`, and
-    /// [`NEVER_GENERATED`]. Empty while the fallbacks are asked for their hints.
+    /// [`NEVER_GENERATED`]. Empty while hints are being fetched from the fallbacks.
     dots: Vec<(u128, u64)>,
     votes: SmallMap<NodeId, DotStatuses>,
 }
 
 impl RecordRepairTask {
-    /// The record to merge into the corrupt one. `None` if too few nodes have responded.
-    fn outcome(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
+    /// Returns the record to merge into the corrupt one, or `None` if too few nodes have responded.
+    fn repaired_record(&self, me: NodeId, replicas: &[NodeId]) -> Option<Record> {
         let others = replicas.iter().filter(|node| **node != me);
-        let has_lost_nothing = |node: &NodeId| {
+        let is_intact = |node: &NodeId| {
             let vote = self.votes.get(node);
             vote.and_then(|vote| vote.statuses.last()) == Some(&DotStatus::Unseen)
         };
-        if !self.knows_hints && !others.clone().all(has_lost_nothing) {
+        if !self.knows_hints && !others.clone().all(is_intact) {
             return None;
         }
         let mut records = Record::new();
         for vote in self.votes.values() {
             records.merge(&decode(&vote.record).ok()?);
         }
-        let (mut live, mut removed) = (Vec::new(), self.hints.tombstones().clone());
-        for (at, value) in self.hints.live().iter().enumerate() {
+        let mut live = Vec::new();
+        let mut removed = self.hints.tombstones().clone();
+        for (index, value) in self.hints.live().iter().enumerate() {
             let dot = value.range.dot;
             if records.tombstones().contains(dot) || records.find(dot).is_some() {
                 continue;
             }
             // Count this replica as one that has the value but is not intact. Its own record cannot
             // be read, but a hint contains the value.
-            let status = |node: &NodeId| {
-                if *node == me {
-                    Some(DotStatus::LiveUnsure)
-                } else {
-                    self.votes.get(node).map(|vote| vote.statuses[at])
-                }
-            };
-            match check_outcome(&replicas.iter().map(status).collect::<Vec<_>>()) {
+            let statuses: Vec<_> = replicas
+                .iter()
+                .map(|node| {
+                    if *node == me {
+                        Some(DotStatus::LiveUnsure)
+                    } else {
+                        self.votes.get(node).map(|vote| vote.statuses[index])
+                    }
+                })
+                .collect();
+            match check_outcome(&statuses) {
                 CheckOutcome::Alive => live.push(value.clone()),
-                CheckOutcome::Deleted => _ = removed.insert(dot),
-                // Leave the hints out. The fallbacks hand them over later, and then the replicas
-                // vote again.
+                CheckOutcome::Deleted => {
+                    removed.insert(dot);
+                }
+                // Omit the hints. The fallbacks will hand them off later, and the replicas will
+                // then vote again.
                 CheckOutcome::Inconclusive => return Some(records),
             }
         }
@@ -109,33 +115,33 @@ impl RecordRepairTask {
 impl Worker for RecordRepairer {
     /// When the next repair may begin.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let is_left = cx.replica.corrupt_key_count() > self.in_progress.len() as u64;
-        is_left.then_some(self.next_at)
+        let has_pending = cx.replica.corrupt_key_count() > self.in_progress.len() as u64;
+        has_pending.then_some(self.next_at)
     }
 
-    /// Begins to repair corrupt records.
+    /// Starts repairs for the next corrupt keys.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         self.next_at = now.after(RETRY_EVERY);
-        let room = IN_FLIGHT_MAX.saturating_sub(self.in_progress.len());
+        let free_slots = IN_FLIGHT_MAX.saturating_sub(self.in_progress.len());
         let mut corrupt_keys = cx
             .replica
             .next_corrupt_keys(self.last.as_ref(), IN_FLIGHT_MAX);
-        corrupt_keys.retain(|at| !self.in_progress.contains_key(at));
-        corrupt_keys.truncate(room);
+        corrupt_keys.retain(|owned_key| !self.in_progress.contains_key(owned_key));
+        corrupt_keys.truncate(free_slots);
         self.last = corrupt_keys.last().cloned().or(self.last.take());
-        for at in corrupt_keys {
-            let (vnode, bucket, key) = &at;
-            if cx.buckets.is_over(*bucket, vnode.keyspace) {
-                cx.replica.forget_corrupt_key(&at);
+        for owned_key in corrupt_keys {
+            let (vnode, bucket, key) = &owned_key;
+            if cx.buckets.is_generation_dropped(*bucket, vnode.keyspace) {
+                cx.replica.forget_corrupt_key(&owned_key);
                 continue;
             }
             if !cx.is_replica(*vnode) || cx.buckets.is_unknown_generation(*bucket) {
                 continue;
             }
             let replicas = self.other_replicas_up(cx, *vnode);
-            if !replicas.is_empty() && self.covers(cx, *vnode, &replicas) {
-                self.request_hints(cx, &at);
+            if !replicas.is_empty() && self.have_all_acked_writes(cx, *vnode, &replicas) {
+                self.request_hints(cx, &owned_key);
             } else {
                 log_debug!(
                     cx,
@@ -152,16 +158,17 @@ impl Worker for RecordRepairer {
 
 impl RecordRepairer {
     fn other_replicas_up(&self, cx: &NodeContext, vnode: VnodeId) -> BTreeSet<NodeId> {
-        let others = cx.primaries(vnode).into_iter();
-        let others = others.filter(|n| *n != cx.config.me && cx.is_up(*n));
-        others.collect()
+        cx.primaries(vnode)
+            .into_iter()
+            .filter(|node| *node != cx.config.me && cx.is_up(*node))
+            .collect()
     }
 
-    /// Begins a repair, and asks all nodes that may have hints. These are all nodes that may store
-    /// data of the keyspace, except the replicas. Each of them may have been a fallback in an
-    /// earlier layout. If the set was altered, a node of any region may still have hints.
-    fn request_hints(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
-        let (vnode, bucket, key) = at;
+    /// Begins a repair by requesting hints from every non-replica that may store data of the
+    /// keyspace, since any of them may have been a fallback in an earlier layout. If the keyspace
+    /// was altered, nodes in any region may still hold hints.
+    fn request_hints(&mut self, cx: &mut NodeContext, owned_key: &OwnedKey) {
+        let (vnode, bucket, key) = owned_key;
         let placement = cx.buckets.placement(vnode.keyspace);
         let is_altered = cx
             .layouts
@@ -182,10 +189,9 @@ impl RecordRepairer {
             dots: Vec::new(),
             votes: SmallMap::new(),
         };
-        let in_progress = &mut self.in_progress;
-        in_progress.insert(at.clone(), repair);
+        self.in_progress.insert(owned_key.clone(), repair);
         if up.is_empty() {
-            return self.query_replicas(cx, at);
+            return self.query_replicas(cx, owned_key);
         }
         for node in up {
             let request = ReplicaRequest::Read(ReadRequest {
@@ -198,25 +204,32 @@ impl RecordRepairer {
                 known_dots: Bytes::new(),
                 checksum: None,
             });
-            cx.send_for_maintenance(node, request, RequestPurpose::RepairRecord(at.clone()));
+            cx.send_background_request(
+                node,
+                request,
+                RequestPurpose::RepairRecord(owned_key.clone()),
+            );
         }
     }
 
-    /// Asks the other replicas for their records, for their votes on the values in hints, and
-    /// whether they have lost state themselves.
-    fn query_replicas(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
-        let (vnode, bucket, key) = at;
+    /// Requests the other replicas' records, their votes on the hinted values, and whether they
+    /// have lost state themselves.
+    fn query_replicas(&mut self, cx: &mut NodeContext, owned_key: &OwnedKey) {
+        let (vnode, bucket, key) = owned_key;
         let replicas = self.other_replicas_up(cx, *vnode);
-        let Some(repair) = self
-            .in_progress
-            .get_mut(at)
-            .filter(|_| !replicas.is_empty())
-        else {
-            self.in_progress.remove(at);
+        if replicas.is_empty() {
+            self.in_progress.remove(owned_key);
+            return;
+        }
+        let Some(repair) = self.in_progress.get_mut(owned_key) else {
             return;
         };
-        let hinted = repair.hints.live().iter().map(|value| value.range.dot);
-        let hinted = hinted.map(|dot| (dot.actor.0, dot.counter));
+        let hinted = repair
+            .hints
+            .live()
+            .iter()
+            .map(|value| value.range.dot)
+            .map(|dot| (dot.actor.0, dot.counter));
         repair.dots = hinted.chain([NEVER_GENERATED]).collect();
         repair.awaited.clone_from(&replicas);
         let request = MaintenanceRequest::DotStatuses(DotStatusRequest {
@@ -229,28 +242,32 @@ impl RecordRepairer {
             cx.request_maintenance(
                 node,
                 request.clone(),
-                RequestPurpose::RepairRecord(at.clone()),
+                RequestPurpose::RepairRecord(owned_key.clone()),
             );
         }
     }
 
-    /// Whether these nodes together know every write that a majority of the replicas has
-    /// acknowledged.
-    fn covers(&self, cx: &NodeContext, vnode: VnodeId, these: &BTreeSet<NodeId>) -> bool {
+    /// Whether `nodes` together hold every write that a majority of the replicas has acknowledged.
+    fn have_all_acked_writes(
+        &self,
+        cx: &NodeContext,
+        vnode: VnodeId,
+        nodes: &BTreeSet<NodeId>,
+    ) -> bool {
         let placement = cx.buckets.placement(vnode.keyspace);
-        placement.is_some_and(|p| p.covers(vnode.partition, cx.config.me, these))
+        placement.is_some_and(|placement| placement.covers(vnode.partition, cx.config.me, nodes))
     }
 
-    /// Handles the reply of another node about a corrupt key. `reply` is `None` if the node
-    /// rejected or was lost.
+    /// Handles a peer's reply about a corrupt key. `reply` is `None` if the request was rejected or
+    /// the peer became unreachable.
     pub(crate) fn on_record_repair_reply(
         &mut self,
         cx: &mut NodeContext,
-        at: OwnedKey,
+        owned_key: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(repair) = self.in_progress.get_mut(&at) else {
+        let Some(repair) = self.in_progress.get_mut(&owned_key) else {
             return;
         };
         repair.awaited.remove(&from);
@@ -274,24 +291,27 @@ impl RecordRepairer {
             }
             _ => repair.knows_hints = false,
         }
-        match (repair.awaited.is_empty(), repair.dots.is_empty()) {
-            (false, _) => {}
-            (true, true) => self.query_replicas(cx, &at),
-            (true, false) => self.finish_record_repair(cx, &at),
+        if !repair.awaited.is_empty() {
+            return;
+        }
+        if repair.dots.is_empty() {
+            self.query_replicas(cx, &owned_key);
+        } else {
+            self.finish_record_repair(cx, &owned_key);
         }
     }
 
-    fn finish_record_repair(&mut self, cx: &mut NodeContext, at: &OwnedKey) {
-        let Some(repair) = self.in_progress.remove(at) else {
+    fn finish_record_repair(&mut self, cx: &mut NodeContext, owned_key: &OwnedKey) {
+        let Some(repair) = self.in_progress.remove(owned_key) else {
             return;
         };
-        let (vnode, bucket, key) = at;
+        let (vnode, bucket, key) = owned_key;
         // If the bucket was dropped in the meantime, store nothing. Its purge may have passed this
         // key already, so nothing would delete the record.
-        if !cx.is_replica(*vnode) || !cx.may_touch(*bucket, vnode.keyspace) {
+        if !cx.is_replica(*vnode) || !cx.is_accessible(*bucket, vnode.keyspace) {
             return;
         }
-        match self.store_outcome(cx, at, &repair) {
+        match self.store_repaired_record(cx, owned_key, &repair) {
             Ok(()) => {
                 cx.emit(Event::CorruptionRepaired);
                 log_warn!(
@@ -313,17 +333,17 @@ impl RecordRepairer {
         }
     }
 
-    fn store_outcome(
+    fn store_repaired_record(
         &self,
         cx: &mut NodeContext,
-        at: &OwnedKey,
+        owned_key: &OwnedKey,
         repair: &RecordRepairTask,
     ) -> Result<(), Cause> {
-        let (vnode, bucket, key) = at;
-        if !self.covers(cx, *vnode, &repair.votes.keys().copied().collect()) {
+        let (vnode, bucket, key) = owned_key;
+        if !self.have_all_acked_writes(cx, *vnode, &repair.votes.keys().copied().collect()) {
             return Err(Cause::abnormal("too few replicas returned an intact copy"));
         }
-        let Some(record) = repair.outcome(cx.config.me, &cx.primaries(*vnode)) else {
+        let Some(record) = repair.repaired_record(cx.config.me, &cx.primaries(*vnode)) else {
             return Err(Cause::expected(
                 "the replies do not determine the record yet",
             ));

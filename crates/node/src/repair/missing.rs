@@ -1,9 +1,9 @@
 //! Missing-value checks: a vote that distinguishes a delete from data loss (rule R3).
 //!
-//! A check begins when this replica has seen a value and lacks it now, has no tombstone for it, and
-//! another replica still has it. Either the value was deleted and its tombstone was purged, or this
-//! replica has lost it. The primaries vote on that. A vnode that recovers or is being bootstrapped
-//! also begins a check if the other replica of an exchange rejects one of its values.
+//! A check begins when this replica has seen a value but has neither the value nor its tombstone,
+//! while another replica still has the value. Either the value was deleted and its tombstone
+//! purged, or this replica has lost it. The primaries vote to decide which. A recovering or
+//! bootstrapping vnode also begins a check if its anti-entropy peer rejects one of its values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,10 +24,10 @@ use crate::replica::{OwnedKey, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// The most keys that are checked at one time.
+/// The maximum number of concurrent checks.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// The check of one key.
+/// A check in progress for one key.
 #[derive(Debug)]
 struct MissingValueCheck {
     /// The dots of the missing values.
@@ -37,7 +37,7 @@ struct MissingValueCheck {
     votes: SmallMap<NodeId, DotStatuses>,
 }
 
-/// The checks under way.
+/// The worker that runs missing-value checks.
 #[derive(Debug, Default)]
 pub(crate) struct MissingValueChecker {
     in_progress: BTreeMap<OwnedKey, MissingValueCheck>,
@@ -50,7 +50,7 @@ pub(crate) enum CheckOutcome {
     Deleted,
     /// The value is alive. Every replica that lacks it has lost it.
     Alive,
-    /// The votes are not enough to decide.
+    /// The votes do not decide the outcome.
     Inconclusive,
 }
 
@@ -59,32 +59,32 @@ pub(crate) enum CheckOutcome {
 pub(crate) fn check_outcome(statuses: &[Option<DotStatus>]) -> CheckOutcome {
     let count = |status: DotStatus| statuses.iter().filter(|v| **v == Some(status)).count();
     let unanswered = statuses.iter().filter(|v| v.is_none()).count();
-    let (live, unsure, missing) = (
-        count(DotStatus::Live),
-        count(DotStatus::LiveUnsure),
-        count(DotStatus::Missing),
-    );
-    // These replicas were bootstrapped from replicas that lacked the value. Those may have lost it
-    // without noticing. So these votes count only if no intact replica has the value.
+    let live = count(DotStatus::Live);
+    let unsure = count(DotStatus::LiveUnsure);
+    let missing = count(DotStatus::Missing);
+    // These replicas were bootstrapped from sources that lacked the value, and may have lost it
+    // unnoticed. Their votes therefore count only if no intact replica has the value.
     let bootstrapped_without = count(DotStatus::BootstrappedWithout);
     let majority = statuses.len() / 2 + 1;
-    // A tombstone is purged only after every replica has confirmed it, and a replica that confirms
-    // it has seen the value's dot from then on. So if one replica never saw the dot, no tombstone
-    // was purged. If the value was deleted, some replica still has the tombstone.
+    // A tombstone is purged only after every replica has confirmed it, and confirming marks the
+    // value's dot as seen. If one replica never saw the dot, no tombstone was purged, so a deleted
+    // value would still have a tombstone on some replica.
     let never_purged = count(DotStatus::Unseen) > 0;
     if count(DotStatus::Removed) > 0 {
         CheckOutcome::Deleted
     } else if never_purged && unanswered == 0 && live + unsure > 0 {
         CheckOutcome::Alive
     } else if live > 0 {
-        match () {
-            () if missing >= majority && !never_purged => CheckOutcome::Deleted,
-            () if missing + unanswered >= majority => CheckOutcome::Inconclusive,
-            () => CheckOutcome::Alive,
+        if missing >= majority && !never_purged {
+            CheckOutcome::Deleted
+        } else if missing + unanswered >= majority {
+            CheckOutcome::Inconclusive
+        } else {
+            CheckOutcome::Alive
         }
     } else if unanswered > 0 || never_purged {
-        // Some primaries did not vote. Or all of them voted, none has the value, and no tombstone
-        // of it was ever purged. Then the value is still on its way, for example in a hint.
+        // Either some primaries did not vote, or none has the value and no tombstone for it was
+        // ever purged. In the latter case the value is still in transit, for example in a hint.
         CheckOutcome::Inconclusive
     } else if missing + bootstrapped_without > 0 {
         CheckOutcome::Deleted
@@ -96,32 +96,32 @@ pub(crate) fn check_outcome(statuses: &[Option<DotStatus>]) -> CheckOutcome {
 }
 
 impl Worker for MissingValueChecker {
-    /// When the next check can begin. `Time::default()` is past, so it means at once. `None` if no
-    /// value waits for a check, or if too many checks are under way.
+    /// Due immediately (`Time::default()` is in the past) if a key awaits a check and the
+    /// concurrency limit allows one.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let can_begin = cx.replica.keys_to_check() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
+        let can_begin = cx.replica.check_queue_len() > 0 && self.in_progress.len() < IN_FLIGHT_MAX;
         can_begin.then_some(Time::default())
     }
 
     /// Starts missing-value checks.
     fn step(&mut self, cx: &mut NodeContext) {
         while self.in_progress.len() < IN_FLIGHT_MAX {
-            let Some((at, dots)) = cx.replica.next_to_check() else {
+            let Some((owned_key, dots)) = cx.replica.pop_queued_check() else {
                 break;
             };
-            let (vnode, bucket, key) = at.clone();
-            if !cx.is_replica(vnode) || self.in_progress.contains_key(&at) {
+            let (vnode, bucket, key) = owned_key.clone();
+            if !cx.is_replica(vnode) || self.in_progress.contains_key(&owned_key) {
                 continue;
             }
             let dots: Vec<Dot> = dots.into_iter().collect();
             cx.replica
                 .watch_removals(KeyRef::new(vnode, bucket, &key), &dots);
-            let named = dots.iter().map(|dot| (dot.actor.0, dot.counter)).collect();
+            let wire_dots = dots.iter().map(|dot| (dot.actor.0, dot.counter)).collect();
             let request = DotStatusRequest {
                 vnode,
                 bucket,
                 key,
-                dots: named,
+                dots: wire_dots,
             };
             let primaries = cx.primaries(vnode);
             let awaited = primaries.into_iter().filter(|n| cx.is_up(*n)).collect();
@@ -131,26 +131,30 @@ impl Worker for MissingValueChecker {
                 votes: SmallMap::new(),
             };
             let nodes = check.awaited.clone();
-            self.in_progress.insert(at.clone(), check);
+            self.in_progress.insert(owned_key.clone(), check);
             cx.emit(Event::MissingValueChecked);
             for node in nodes {
                 let request = MaintenanceRequest::DotStatuses(request.clone());
-                cx.request_maintenance(node, request, RequestPurpose::CheckMissing(at.clone()));
+                cx.request_maintenance(
+                    node,
+                    request,
+                    RequestPurpose::CheckMissing(owned_key.clone()),
+                );
             }
         }
     }
 }
 
 impl MissingValueChecker {
-    /// Handles the vote of a primary. `reply` is `None` if it will not vote.
+    /// Handles a primary's vote. `reply` is `None` if the request failed.
     pub(crate) fn on_dot_statuses(
         &mut self,
         cx: &mut NodeContext,
-        at: OwnedKey,
+        owned_key: OwnedKey,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(check) = self.in_progress.get_mut(&at) else {
+        let Some(check) = self.in_progress.get_mut(&owned_key) else {
             return;
         };
         check.awaited.remove(&from);
@@ -160,28 +164,34 @@ impl MissingValueChecker {
             check.votes.insert(from, vote);
         }
         if check.awaited.is_empty()
-            && let Some(check) = self.in_progress.remove(&at)
+            && let Some(check) = self.in_progress.remove(&owned_key)
         {
-            self.finish_check(cx, &at, &check);
+            self.finish_check(cx, &owned_key, &check);
         }
     }
 
     /// Counts the votes, and deletes or restores the values.
-    fn finish_check(&mut self, cx: &mut NodeContext, at: &OwnedKey, check: &MissingValueCheck) {
-        let (vnode, bucket, key) = at;
+    fn finish_check(
+        &mut self,
+        cx: &mut NodeContext,
+        owned_key: &OwnedKey,
+        check: &MissingValueCheck,
+    ) {
+        let (vnode, bucket, key) = owned_key;
         let removal_arrived = cx.replica.unwatch_removals(*vnode, *bucket, key);
         if !cx.is_replica(*vnode) {
             return; // Another node holds the vnode now.
         }
         let primaries = cx.primaries(*vnode);
-        let (mut deleted, mut alive) = (Vec::new(), DotSet::new());
+        let mut deleted = Vec::new();
+        let mut alive = DotSet::new();
         for (i, dot) in check.dots.iter().enumerate() {
             let statuses: Vec<Option<DotStatus>> = primaries
                 .iter()
                 .map(|node| check.votes.get(node).map(|vote| vote.statuses[i]))
                 .collect();
             let outcome = check_outcome(&statuses);
-            log_outcome(cx, at, *dot, outcome, &primaries, &statuses);
+            log_outcome(cx, owned_key, *dot, outcome, &primaries, &statuses);
             match outcome {
                 CheckOutcome::Deleted => {
                     deleted.push(*dot);
@@ -196,9 +206,9 @@ impl MissingValueChecker {
             cx.emit(Event::MissingValueDeleted);
             cx.replica.add_removed_to_clock(*vnode, &deleted);
             let tombstones: DotSet = deleted.into_iter().collect();
-            // Send the tombstones together with the other values that the primaries have. One of
-            // these may have replaced the deleted value. A replica that lacks it would otherwise
-            // show no value at all.
+            // Send the tombstones together with the primaries' other values. One of these may have
+            // replaced the deleted value, and a replica that lacks it would otherwise be left with
+            // no value at all.
             let mut removal = Record::from_parts(Vec::new(), tombstones);
             for vote in check.votes.values() {
                 if let Ok(record) = decode(&vote.record) {
@@ -206,13 +216,18 @@ impl MissingValueChecker {
                 }
             }
             let removal = removal.encode();
-            let holds =
-                |status: &DotStatus| matches!(status, DotStatus::Live | DotStatus::LiveUnsure);
-            let holders = check.votes.iter();
-            let holders = holders.filter(|(_, vote)| vote.statuses.iter().any(holds));
-            let mut holders: BTreeSet<NodeId> = holders.map(|(node, _)| *node).collect();
-            // Merge the removal here too. If this replica never had the value, it would not learn
-            // of the removal in another way.
+            let mut holders: BTreeSet<NodeId> = check
+                .votes
+                .iter()
+                .filter(|(_, vote)| {
+                    vote.statuses
+                        .iter()
+                        .any(|status| matches!(status, DotStatus::Live | DotStatus::LiveUnsure))
+                })
+                .map(|(node, _)| *node)
+                .collect();
+            // Also merge the removal locally. If this replica never had the value, it has no other
+            // way to learn of the removal.
             holders.insert(cx.config.me);
             for node in holders {
                 let merge = MergeRequest::new(*vnode, *bucket, key.clone(), removal.clone());
@@ -222,22 +237,26 @@ impl MissingValueChecker {
         }
         // If the bucket was dropped in the meantime, restore nothing. Its purge may have passed
         // this key already, so nothing would delete the restored value.
-        let may_touch = cx.may_touch(*bucket, vnode.keyspace);
+        let may_touch = cx.is_accessible(*bucket, vnode.keyspace);
         if alive.is_empty() || removal_arrived || !may_touch {
             return;
         }
         // Restore from the whole records of the replicas that have the values. These records also
         // have tombstones for values that may still be live here.
-        let mut theirs = Record::new();
+        let mut remote = Record::new();
         for vote in check.votes.values() {
             let Ok(record) = decode(&vote.record) else {
                 continue;
             };
-            if record.live().iter().any(|s| alive.contains(s.range.dot)) {
-                theirs.merge(&record);
+            if record
+                .live()
+                .iter()
+                .any(|value| alive.contains(value.range.dot))
+            {
+                remote.merge(&record);
             }
         }
-        match cx.replica.restore(*vnode, *bucket, key, &theirs, &alive) {
+        match cx.replica.restore(*vnode, *bucket, key, &remote, &alive) {
             Ok(true) => {
                 cx.emit(Event::ValueRestored);
                 log_warn!(
@@ -261,20 +280,20 @@ impl MissingValueChecker {
     }
 }
 
-/// Logs the vote on one value. It is a warning if a replica loses a live value although no replica
-/// has its tombstone, because the delete is then only inferred.
+/// Logs the vote on one value. Logs a warning if a live value is deleted although no replica has
+/// its tombstone, because the delete is then only inferred.
 fn log_outcome(
     cx: &mut NodeContext,
-    at: &OwnedKey,
+    owned_key: &OwnedKey,
     dot: Dot,
     outcome: CheckOutcome,
     primaries: &[NodeId],
     statuses: &[Option<DotStatus>],
 ) {
-    let (vnode, bucket, key) = at;
-    let has = |status| statuses.contains(&Some(status));
-    let is_live = has(DotStatus::Live) || has(DotStatus::LiveUnsure);
-    if outcome == CheckOutcome::Deleted && is_live && !has(DotStatus::Removed) {
+    let (vnode, bucket, key) = owned_key;
+    let has_vote = |status| statuses.contains(&Some(status));
+    let is_live = has_vote(DotStatus::Live) || has_vote(DotStatus::LiveUnsure);
+    if outcome == CheckOutcome::Deleted && is_live && !has_vote(DotStatus::Removed) {
         log_warn!(
             cx,
             "repair deleted a value that other replicas no longer have",
@@ -321,63 +340,62 @@ mod tests {
     #[test]
     fn replicas_decide_whether_a_missing_value_was_deleted() {
         use DotStatus::{BootstrappedWithout, Live, LiveUnsure, Missing, Removed, Unknown, Unseen};
-        let outcome = |statuses: &[Option<DotStatus>]| check_outcome(statuses);
         // A tombstone on any replica decides the vote.
         assert_eq!(
-            outcome(&[Some(Live), Some(Live), Some(Removed)]),
+            check_outcome(&[Some(Live), Some(Live), Some(Removed)]),
             CheckOutcome::Deleted
         );
         // Either one replica has lost the value, or one replica missed the delete and the others
         // have purged the tombstone.
         assert_eq!(
-            outcome(&[Some(Live), Some(Live), Some(Missing)]),
+            check_outcome(&[Some(Live), Some(Live), Some(Missing)]),
             CheckOutcome::Alive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), Some(Missing)]),
+            check_outcome(&[Some(Live), Some(Missing), Some(Missing)]),
             CheckOutcome::Deleted
         );
         // A replica that has lost state does not vote for a delete.
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), Some(Unknown)]),
+            check_outcome(&[Some(Live), Some(Missing), Some(Unknown)]),
             CheckOutcome::Alive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), None]),
+            check_outcome(&[Some(Live), Some(Missing), None]),
             CheckOutcome::Inconclusive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Unknown), None]),
+            check_outcome(&[Some(Live), Some(Unknown), None]),
             CheckOutcome::Alive
         );
-        // The value never reached all replicas, and none has it now. So it is still on its way.
+        // The value never reached all replicas and none has it now, so it is still in transit.
         assert_eq!(
-            outcome(&[Some(Missing), Some(Unseen), Some(Unseen)]),
+            check_outcome(&[Some(Missing), Some(Unseen), Some(Unseen)]),
             CheckOutcome::Inconclusive
         );
         // The only replica that has the value has lost state.
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(Missing), Some(Unknown)]),
+            check_outcome(&[Some(LiveUnsure), Some(Missing), Some(Unknown)]),
             CheckOutcome::Deleted
         );
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(Missing), None]),
+            check_outcome(&[Some(LiveUnsure), Some(Missing), None]),
             CheckOutcome::Inconclusive
         );
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(Unknown), Some(Unknown)]),
+            check_outcome(&[Some(LiveUnsure), Some(Unknown), Some(Unknown)]),
             CheckOutcome::Alive
         );
         // All replicas that had seen the delete have left the layout. The replicas that replaced
         // them were bootstrapped without the value.
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(BootstrappedWithout), Some(Unknown)]),
+            check_outcome(&[Some(LiveUnsure), Some(BootstrappedWithout), Some(Unknown)]),
             CheckOutcome::Deleted
         );
         // But if an intact replica has the value, these replicas may have been bootstrapped from
         // one that had lost it.
         assert_eq!(
-            outcome(&[
+            check_outcome(&[
                 Some(Live),
                 Some(BootstrappedWithout),
                 Some(BootstrappedWithout)
@@ -387,26 +405,29 @@ mod tests {
         // A replica that never saw the value did not confirm a tombstone, so none was purged. But a
         // replica that did not respond may have a tombstone.
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(Missing), Some(Unseen)]),
+            check_outcome(&[Some(LiveUnsure), Some(Missing), Some(Unseen)]),
             CheckOutcome::Alive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), Some(Missing), Some(Unseen)]),
+            check_outcome(&[Some(Live), Some(Missing), Some(Missing), Some(Unseen)]),
             CheckOutcome::Alive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), Some(Unseen), None, None]),
+            check_outcome(&[Some(Live), Some(Missing), Some(Unseen), None, None]),
             CheckOutcome::Inconclusive
         );
         assert_eq!(
-            outcome(&[Some(Live), Some(Missing), Some(Missing), Some(Unseen), None]),
+            check_outcome(&[Some(Live), Some(Missing), Some(Missing), Some(Unseen), None]),
             CheckOutcome::Inconclusive
         );
         assert_eq!(
-            outcome(&[Some(LiveUnsure), Some(Removed), Some(Unseen)]),
+            check_outcome(&[Some(LiveUnsure), Some(Removed), Some(Unseen)]),
             CheckOutcome::Deleted
         );
         // A tie keeps the value.
-        assert_eq!(outcome(&[Some(Live), Some(Missing)]), CheckOutcome::Alive);
+        assert_eq!(
+            check_outcome(&[Some(Live), Some(Missing)]),
+            CheckOutcome::Alive
+        );
     }
 }

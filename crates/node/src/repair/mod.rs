@@ -1,6 +1,6 @@
-//! Repairs single keys of this node's replica with the help of the other nodes.
+//! Repairs individual keys of the local replica, using data from other nodes.
 //!
-//! - `missing` finds out whether a value that this replica lacks was deleted or lost.
+//! - `missing` determines whether a value that this replica lacks was deleted or lost.
 //! - `corrupt_records` repairs records that are corrupt or lost.
 //! - `scrub` searches for such records.
 //!

@@ -1,16 +1,16 @@
-//! The scrub: compares Merkle trees with their records. It finds records that were lost silently
-//! (rule R18). One vnode is scrubbed at a time, at the rate of `background_bytes_per_second`.
+//! The scrubber verifies Merkle trees against their records, to detect silently lost records (rule
+//! R18). It scrubs one vnode at a time, at the rate of `background_bytes_per_second`.
 //!
-//! The scrub reads the records in the order of the disk, and adds up the leaves that they should
-//! have. Then it adds up the stored leaves. Both sums follow the writes that happen meanwhile. Only
-//! where the sums differ does it look up the record of each leaf:
+//! It reads the records in disk order and sums the leaves that they should have, and then sums the
+//! stored leaves. Concurrent writes update both sums. It looks up each leaf's record only in the
+//! ranges where the sums differ:
 //!
-//! - If the record is missing or unreadable, the key is marked as corrupt. The other replicas then
-//!   provide the data for its repair.
-//! - If the leaf does not match the record, or cannot be read, it is written again.
+//! - If the record is missing or unreadable, the key is marked as corrupt, and is then repaired
+//!   from the other replicas.
+//! - If the leaf is unreadable or does not match the record, it is rewritten.
 //!
-//! Then it reads the records once more, and writes the leaves that are missing there. Without its
-//! leaf, a value that only this replica has would never reach the others.
+//! Finally it rereads the records, and writes any leaves that are missing in those ranges. Without
+//! its leaf, a value that only this replica has would never reach the others.
 
 use std::time::Duration;
 
@@ -25,37 +25,36 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
-use crate::replica::CorruptionKind;
-use crate::replica::OwnedKey;
 use crate::replica::merkle::hashes::LeafChange;
 use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::rows::disk_order::RecordPage;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, prefetch};
-use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
+use crate::replica::units::{SEEK_UNITS, decoded_cost, value_bytes};
+use crate::replica::{CorruptionKind, OwnedKey};
 use crate::time::Time;
 
-/// Reading a record for the scrub costs this many times as much as listing it, because the record
-/// is decoded and hashed.
+/// The cost of scrubbing a record relative to listing it. Scrubbing also decodes and hashes the
+/// record.
 const RECORD_FACTOR: usize = 2;
-/// The bytes that reading a leaf counts for.
+/// The rate limit cost of reading a leaf, in bytes.
 const LEAF_BYTES: usize = 64;
-/// The bytes that looking up a record counts for: one block of the disk.
+/// The rate limit cost of a record lookup, in bytes: one disk block.
 const LOOKUP_BYTES: usize = 4096;
 /// The maximum number of Merkle leaves that one slice looks up. They are not prefetched.
 const LEAF_LOOKUPS_MAX: usize = 4;
-/// How long the scrub waits while it cannot work.
+/// The retry delay while the scrub is blocked.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The state of the scrub.
+/// The worker that scrubs this node's vnodes in turn.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {
     /// When the next vnode is due.
     vnode_at: Time,
-    /// The vnode that was begun last.
+    /// The vnode whose scrub started most recently.
     last: Option<VnodeId>,
-    /// How many vnodes are still to be begun in this round through all vnodes.
+    /// The number of vnodes that have yet to be started in the current cycle.
     round_left: usize,
     in_progress: Option<ScrubPass>,
 }
@@ -65,11 +64,11 @@ pub(crate) struct Scrubber {
 struct ScrubPass {
     vnode: VnodeId,
     step: ScrubPhase,
-    /// When the next slice is due. `None` while it waits in the queue of jobs.
+    /// When the next slice is due. `None` while it is in the job queue.
     slice_at: Option<Time>,
     /// The size of the records so far.
     size: PartitionSize,
-    /// Whether some data was unreadable. Then the scrub checks every leaf.
+    /// Whether some data was unreadable, in which case the scrub checks every leaf.
     has_gap: bool,
     /// The ranges in which the sums differ.
     differing: Vec<Range>,
@@ -77,12 +76,12 @@ struct ScrubPass {
 
 #[derive(Debug)]
 enum ScrubPhase {
-    /// Adds up the records. The vnode has the sums and the position.
+    /// Sums the leaves computed from the records. The vnode holds the sums and the scan position.
     Records,
-    /// Adds up the leaves.
+    /// Sums the stored leaves.
     Leaves,
-    /// Looks up the records of the leaves in these ranges, beginning with the last range. `from` is
-    /// the row at which to continue in it.
+    /// Looks up the records of the leaves in `ranges`, last range first. `from` is the row at which
+    /// to resume in that range.
     Lookups {
         ranges: Vec<Range>,
         from: Option<Vec<u8>>,
@@ -93,9 +92,9 @@ enum ScrubPhase {
 
 /// The result of a slice.
 enum ScrubStepResult {
-    /// It has read this many bytes.
+    /// The slice read this many bytes.
     Read(usize),
-    /// The scrub cannot work at the moment.
+    /// The scrub is temporarily unable to proceed.
     Blocked,
     Finished,
 }
@@ -108,10 +107,10 @@ impl Worker for Scrubber {
         }
     }
 
-    /// Begins with the next vnode, or queues the next slice.
+    /// Starts scrubbing the next vnode, or queues the next slice.
     fn step(&mut self, cx: &mut NodeContext) {
         if self.in_progress.is_none() {
-            self.begin(cx);
+            self.begin_next_vnode(cx);
         }
         if let Some(pass) = &mut self.in_progress {
             pass.slice_at = None;
@@ -121,29 +120,34 @@ impl Worker for Scrubber {
 }
 
 impl Scrubber {
-    /// How many vnodes are not scrubbed yet in this round through all vnodes.
+    /// Returns the number of vnodes left to scrub in the current cycle.
     pub(crate) fn vnodes_left(&self) -> usize {
         self.round_left + usize::from(self.in_progress.is_some())
     }
 
-    fn begin(&mut self, cx: &mut NodeContext) {
-        let own = cx.own_vnodes();
-        let share = cx.config.limits.scrub_interval.as_micros() as u64 / own.len().max(1) as u64;
-        let random = cx.rng.random_range(0..=share);
+    fn begin_next_vnode(&mut self, cx: &mut NodeContext) {
+        let vnodes = cx.own_vnodes();
+        let period_us =
+            cx.config.limits.scrub_interval.as_micros() as u64 / vnodes.len().max(1) as u64;
+        let jitter_us = cx.rng.random_range(0..=period_us);
         let is_first = self.vnode_at == Time::default();
-        self.vnode_at = cx.now.after(Duration::from_micros(share / 2 + random));
+        self.vnode_at = cx
+            .now
+            .after(Duration::from_micros(period_us / 2 + jitter_us));
         if is_first {
-            // The node has enough to do after its start. Later, begin at any vnode, so that all
-            // vnodes are scrubbed even if the node restarts often.
-            self.last = own.get(random as usize % own.len().max(1)).copied();
+            // Skip the first turn, because the node is busy after startup. Then begin at a random
+            // vnode, so that all vnodes are scrubbed even if the node restarts often.
+            self.last = vnodes
+                .get(jitter_us as usize % vnodes.len().max(1))
+                .copied();
             return;
         }
-        let after = own.iter().find(|vnode| Some(**vnode) > self.last);
-        let Some(vnode) = after.or(own.first()).copied() else {
+        let after = vnodes.iter().find(|vnode| Some(**vnode) > self.last);
+        let Some(vnode) = after.or(vnodes.first()).copied() else {
             return;
         };
         self.last = Some(vnode);
-        self.round_left = self.round_left.checked_sub(1).unwrap_or(own.len() - 1);
+        self.round_left = self.round_left.checked_sub(1).unwrap_or(vnodes.len() - 1);
         cx.replica.begin_scrub(vnode);
         self.in_progress = Some(ScrubPass {
             vnode,
@@ -155,13 +159,14 @@ impl Scrubber {
         });
     }
 
-    /// The rows that the next slice reads, if anything.
+    /// Returns the rows that the next slice will read, if any.
     pub(crate) fn prefetch_targets(&self, cx: &NodeContext) -> Option<PrefetchTarget> {
-        let ScrubPass { vnode, step, .. } = self
-            .in_progress
-            .as_ref()
-            .filter(|_| !cx.jobs.is_purging())?;
-        let (vnode, units) = (*vnode, cx.config.limits.slice_units);
+        if cx.jobs.is_purging() {
+            return None;
+        }
+        let ScrubPass { vnode, step, .. } = self.in_progress.as_ref()?;
+        let vnode = *vnode;
+        let units = cx.config.limits.slice_units;
         Some(match step {
             ScrubPhase::Records => prefetch::page(
                 vnode,
@@ -177,7 +182,7 @@ impl Scrubber {
         })
     }
 
-    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk.
+    /// Runs one slice of the scrub. Calls `visit` for each record that it reads, in disk order.
     pub(crate) fn slice(
         &mut self,
         cx: &mut NodeContext,
@@ -187,7 +192,7 @@ impl Scrubber {
             return;
         };
         let vnode = pass.vnode;
-        // The node may have given up the vnode since, and may even have got it back.
+        // The vnode may have been moved away since, and possibly back again.
         if !cx.replica.is_scrubbing(vnode) {
             return;
         }
@@ -195,15 +200,15 @@ impl Scrubber {
         if !cx.is_replica(vnode) || cx.replica.load_vnode(vnode).is_err() {
             return cx.replica.cancel_scrub(vnode);
         }
-        let sliced = match &pass.step {
-            // The leaves of a dropped bucket stay until they are purged, and the sums would differ.
+        let result = match &pass.step {
+            // A dropped bucket's leaves remain until they are purged, so the sums would differ.
             _ if cx.jobs.is_purging() => ScrubStepResult::Blocked,
-            ScrubPhase::Records => pass.add_records(cx, visit),
-            ScrubPhase::Leaves => pass.add_leaves(cx),
-            ScrubPhase::Lookups { .. } => pass.look_up(cx),
+            ScrubPhase::Records => pass.sum_records(cx, visit),
+            ScrubPhase::Leaves => pass.sum_leaves(cx),
+            ScrubPhase::Lookups { .. } => pass.verify_leaves(cx),
             ScrubPhase::LostLeaves { .. } => pass.restore_leaves(cx),
         };
-        let next = match sliced {
+        let next = match result {
             ScrubStepResult::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
             ScrubStepResult::Blocked => cx.now.after(RETRY_AFTER),
             ScrubStepResult::Finished => {
@@ -217,7 +222,7 @@ impl Scrubber {
 }
 
 impl ScrubPass {
-    fn add_records(
+    fn sum_records(
         &mut self,
         cx: &mut NodeContext,
         mut visit: impl FnMut(&mut NodeContext, &OwnedKey, &Record),
@@ -247,10 +252,13 @@ impl ScrubPass {
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));
                 let bytes = (key.len() + value_bytes(record)) as u64;
-                let named = cx.buckets.grouping(bucket).zip(str::from_utf8(&key).ok());
-                let group = named.map(|(grouping, key)| grouping.group_of(key));
-                let group = group.as_deref().map(String::from_utf8_lossy);
-                self.size.add(bucket, group.as_deref(), bytes);
+                let group = cx
+                    .buckets
+                    .grouping(bucket)
+                    .zip(str::from_utf8(&key).ok())
+                    .map(|(grouping, key)| grouping.group_of(key));
+                let group_name = group.as_deref().map(String::from_utf8_lossy);
+                self.size.add(bucket, group_name.as_deref(), bytes);
                 visit(cx, &(vnode, bucket, key), record);
             }
         }
@@ -258,11 +266,11 @@ impl ScrubPass {
         if page.next.is_none() {
             self.step = ScrubPhase::Leaves;
         }
-        cx.replica.add_scrubbed(vnode, &leaves, page.next);
+        cx.replica.add_scrubbed_leaves(vnode, &leaves, page.next);
         ScrubStepResult::Read(page.bytes)
     }
 
-    fn add_leaves(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
+    fn sum_leaves(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
         let units = cx.config.limits.slice_units;
         match cx.replica.load_hashes(self.vnode, units) {
             Ok(true) => return ScrubStepResult::Read(units * LEAF_BYTES),
@@ -284,7 +292,7 @@ impl ScrubPass {
         ScrubStepResult::Read(0)
     }
 
-    fn look_up(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
+    fn verify_leaves(&mut self, cx: &mut NodeContext) -> ScrubStepResult {
         let vnode = self.vnode;
         let ScrubPhase::Lookups { ranges, from } = &mut self.step else {
             return ScrubStepResult::Finished;
@@ -330,22 +338,22 @@ impl ScrubPass {
             return ScrubStepResult::Blocked;
         };
         let mut next = page.next;
-        let is_suspect = |one: &&KeyRecord| {
-            let position = Leaf::of(KeyRef::new(vnode, one.bucket, &one.key)).position;
-            Record::has_values(&one.record)
+        let is_suspect = |entry: &&KeyRecord| {
+            let position = Leaf::of(KeyRef::new(vnode, entry.bucket, &entry.key)).position;
+            Record::has_values(&entry.record)
                 && self.differing.iter().any(|range| range.contains(position))
         };
-        for (done, one) in page.records.iter().filter(is_suspect).enumerate() {
-            if done == LEAF_LOOKUPS_MAX {
-                next = Some(KeyRef::new(vnode, one.bucket, &one.key).row());
+        for (lookups, entry) in page.records.iter().filter(is_suspect).enumerate() {
+            if lookups == LEAF_LOOKUPS_MAX {
+                next = Some(KeyRef::new(vnode, entry.bucket, &entry.key).row());
                 break;
             }
-            // A key that is marked as corrupt gets its leaf with its repair.
-            if cx.replica.is_corrupt(vnode, one.bucket, &one.key) == Ok(false)
-                && let Ok(record) = Record::decode(&one.record)
+            // A key that is marked as corrupt gets its leaf when it is repaired.
+            if cx.replica.is_corrupt(vnode, entry.bucket, &entry.key) == Ok(false)
+                && let Ok(record) = Record::decode(&entry.record)
                 && cx
                     .replica
-                    .correct_leaf(vnode, one.bucket, &one.key, &record)
+                    .correct_leaf(vnode, entry.bucket, &entry.key, &record)
                     .is_err()
             {
                 return ScrubStepResult::Blocked;
@@ -359,7 +367,8 @@ impl ScrubPass {
     }
 }
 
-/// The records of one slice, from the storage key `from` on. `None` if the disk cannot be read now.
+/// Reads one slice of records, starting at the storage key `from`. Returns `None` if the disk is
+/// temporarily unreadable.
 fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage> {
     let units = cx.config.limits.slice_units / RECORD_FACTOR;
     let is_wanted = |bucket| cx.buckets.keyspace_of(bucket) == Some(vnode.keyspace);
@@ -371,7 +380,7 @@ fn next_page(cx: &NodeContext, vnode: VnodeId, from: &[u8]) -> Option<RecordPage
 /// Compares the leaf in this row with its record. Returns the cost in units.
 ///
 /// # Errors
-/// A rejection, if the disk cannot be read at the moment.
+/// Fails if the disk is temporarily unreadable.
 fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize, Rejection> {
     let Some(KeyRef { bucket, key, .. }) = Leaf::parse(row).map(|leaf| leaf.at) else {
         return Ok(1);
@@ -380,9 +389,12 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
         return Ok(1);
     }
     match cx.replica.load_record(vnode, bucket, key) {
-        // The leaf says that the record has live values, so they were lost. But in a dropped
-        // bucket, a purge that has failed may have left the leaf. The next arm deletes it.
-        Ok(record) if record.live().is_empty() && !cx.buckets.is_over(bucket, vnode.keyspace) => {
+        // The leaf implies live values, so they were lost. In a dropped bucket, however, a failed
+        // purge may have left the leaf behind, and the next arm deletes it.
+        Ok(record)
+            if record.live().is_empty()
+                && !cx.buckets.is_generation_dropped(bucket, vnode.keyspace) =>
+        {
             let key = row.slice_ref(key);
             cx.replica
                 .mark_corrupt(vnode, bucket, &key, CorruptionKind::LostRecord);
@@ -390,7 +402,7 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
         }
         Ok(record) => {
             cx.replica.correct_leaf(vnode, bucket, key, &record)?;
-            Ok(cost_of(&record))
+            Ok(decoded_cost(&record))
         }
         // `load_record` has marked the key as corrupt.
         Err(Rejection::Corrupt(_)) => Ok(1),

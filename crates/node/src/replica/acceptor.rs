@@ -12,12 +12,12 @@ use crate::replica::durability::CommitBarrier;
 use crate::replica::rows::meta;
 use crate::replica::write::merge::MergeSource;
 
-/// A log is stalled after so many calls of [`Replica::stalled_logs`] without a vote.
+/// A log counts as stalled after this many calls to [`Replica::stalled_logs`] without a vote.
 const STALLED_AFTER_CHECKS: u32 = 5;
-/// The limit of the backoff for a large log.
+/// The maximum backoff for a large log, in the same unit.
 const STALLED_AFTER_CHECKS_MAX: u32 = 120;
 
-/// A larger log is *large*. An acceptor reports its size before it sends it in a promise.
+/// A log above this size is *large*: an acceptor reports its size before sending it in a promise.
 pub(crate) const SMALL_LOG_BYTES_MAX: u32 = 16 << 10;
 
 /// The state of one acceptor.
@@ -35,8 +35,8 @@ impl Acceptor {
         self.row.accepted.bytes() > SMALL_LOG_BYTES_MAX as usize
     }
 
-    /// Each attempt to resume a large log may transfer its records. So the pause grows with the
-    /// log's age: each attempt comes at about four times the age of the previous one.
+    /// Each attempt to resume a large log may transfer its records, so the backoff grows with the
+    /// log's age: each attempt happens at about four times the age of the previous one.
     fn is_stalled(&self) -> bool {
         let backoff = (self.checks_since_proposal / 4 * 3).min(STALLED_AFTER_CHECKS_MAX);
         self.checks_since_vote > STALLED_AFTER_CHECKS
@@ -64,23 +64,25 @@ impl<W> Replica<W> {
         self.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
-    /// The row of each acceptor that has one.
+    /// Returns the persistent state of all acceptors.
     pub(crate) fn acceptor_rows(&self) -> impl Iterator<Item = (VnodeId, &AcceptorRow)> {
-        self.acceptors.iter().map(|(id, of)| (*id, &of.row))
+        self.acceptors
+            .iter()
+            .map(|(id, acceptor)| (*id, &acceptor.row))
     }
 
     pub(crate) fn acceptor_row(&self, vnode: VnodeId) -> Option<&AcceptorRow> {
         self.acceptors.get(&vnode).map(|acceptor| &acceptor.row)
     }
 
-    /// The ballot below which the acceptor rejects all others.
+    /// Returns the promised ballot. The acceptor rejects all lower ones.
     pub(crate) fn promised(&self, vnode: VnodeId) -> Ballot {
         let row = self.acceptor_row(vnode);
         row.map(|row| row.promised).unwrap_or_default()
     }
 
-    /// Votes, and commits the changed row. The caller merges the chosen entries of an `Accept`
-    /// first. It passes the vote to [`Replica::reply_when_vote_synced`].
+    /// Casts a vote and commits the updated row. The caller must first merge the chosen entries of
+    /// an `Accept`, and then pass the vote to [`Replica::reply_when_vote_synced`].
     pub(crate) fn vote(&mut self, vnode: VnodeId, phase: &Phase) -> Result<Vote, Rejection> {
         self.check_disk()?;
         let acceptor = self.acceptors.entry(vnode).or_default();
@@ -94,9 +96,9 @@ impl<W> Replica<W> {
                 known,
                 bytes_max,
             } => {
-                let accepted = acceptor.row.accepted.unless_known(*known);
+                let accepted = acceptor.row.accepted.clone_unless_known(*known);
                 let bytes = accepted.bytes() as u32;
-                self.raise_row(vnode, *ballot, &Proposal::default());
+                self.advance_acceptor_row(vnode, *ballot, &Proposal::default());
                 if bytes > *bytes_max {
                     Vote::LogTooLarge(bytes)
                 } else {
@@ -104,7 +106,7 @@ impl<W> Replica<W> {
                 }
             }
             Phase::Accept { proposal, .. } => {
-                self.raise_row(vnode, proposal.ballot, proposal);
+                self.advance_acceptor_row(vnode, proposal.ballot, proposal);
                 Vote::Accepted
             }
         })
@@ -117,12 +119,12 @@ impl<W> Replica<W> {
         theirs: &AcceptorRow,
     ) -> Result<(), Rejection> {
         self.check_disk()?;
-        self.raise_row(vnode, theirs.promised, &theirs.accepted);
+        self.advance_acceptor_row(vnode, theirs.promised, &theirs.accepted);
         Ok(())
     }
 
-    /// Raises the promise and the proposal of a row to at least these.
-    fn raise_row(&mut self, vnode: VnodeId, promised: Ballot, proposal: &Proposal) {
+    /// Advances the acceptor's row to at least `promised` and `proposal`, and commits any change.
+    fn advance_acceptor_row(&mut self, vnode: VnodeId, promised: Ballot, proposal: &Proposal) {
         let acceptor = self.acceptors.entry(vnode).or_default();
         let row = &mut acceptor.row;
         let is_new = promised > row.promised || proposal.version() > row.accepted.version();
@@ -152,8 +154,8 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// Holds back a vote until the row and the merged entries of its acceptor are synced. If they
-    /// are, this returns the reply at once.
+    /// Defers a vote until the acceptor's row and merged entries are synced. Returns the reply
+    /// immediately if they already are.
     pub(crate) fn reply_when_vote_synced(
         &mut self,
         vnode: VnodeId,
@@ -174,7 +176,7 @@ impl<W> Replica<W> {
             .is_some_and(|acceptor| acceptor.checks_since_proposal > 1 && acceptor.has_large_log())
     }
 
-    /// The vnodes whose logs have entries, and on which no proposer works. Call this once a second.
+    /// Returns the vnodes that have log entries but no active proposer. Call this once a second.
     pub(crate) fn stalled_logs(&mut self) -> Vec<VnodeId> {
         let mut stalled = Vec::new();
         for (vnode, acceptor) in &mut self.acceptors {

@@ -1,14 +1,14 @@
-//! Tracks which commits are on disk, and holds back each reply until the commits that it is based
-//! on are there.
+//! Tracks which commits are durable, and defers each reply until the commits that it depends on are
+//! on disk.
 //!
 //! *Invariant:* a write is acknowledged only when its commit is as durable as the request demands.
-//! A record is shown only when its last commit is written. After the disk has failed, nothing is
+//! A record is returned only when its last commit is written. After a disk failure, nothing is
 //! acknowledged.
 //!
-//! *Invariant:* backpressure bounds the data that waits for the disk. While it exceeds the limit,
-//! [`Replica::check_backlog`] rejects all writes of clients and of other replicas, and jobs and the
-//! deletion of expired values pause. Everything else continues, because it is small and rare, such
-//! as the bucket table, or waits for the disk itself, such as tombstone garbage collection.
+//! *Invariant:* backpressure bounds the backlog of unwritten data. While it exceeds the limit,
+//! [`Replica::check_backlog`] rejects all writes from clients and other replicas, and background
+//! jobs and the expiry sweep pause. Other commits continue, because they are either small and rare
+//! (the bucket table) or already wait for the disk (tombstone garbage collection).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::replica::Replica;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// When a request may be acknowledged: as soon as this commit is written or synced, depending on
+/// The condition for acknowledging a request: commit `seq` is written or synced, depending on
 /// `level`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitBarrier {
@@ -29,14 +29,14 @@ pub(crate) struct CommitBarrier {
     level: DurabilityLevel,
 }
 
-/// The progress of the disk, and the replies that wait for it. `W` identifies the request of a
-/// reply.
+/// Tracks the disk's progress and the replies that wait for it. `W` identifies a waiting request.
 pub(super) struct CommitTracker<W> {
     /// The last commit.
     last: CommitSeq,
     /// The last commit that has requested a sync.
     last_to_sync: CommitSeq,
-    /// For each input whose commits wait for the disk: how far the disk must come, and its time.
+    /// For each input with pending commits: the watermark that completes them, and the input's
+    /// time.
     stamps: VecDeque<(DurableWatermark, Time)>,
     /// The last commits that the disk has written and synced.
     durable_up_to: DurableWatermark,
@@ -47,8 +47,7 @@ pub(super) struct CommitTracker<W> {
     /// lists the same rows in the order of their commits, once for each unwritten commit.
     unwritten: BTreeMap<Bytes, CommitSeq>,
     rows: VecDeque<(CommitSeq, Bytes)>,
-    /// New generations of buckets, each with the commit that stored it. The commit may not be
-    /// written yet.
+    /// New bucket generations, each with the possibly unwritten commit that stored it.
     new_generations: SmallMap<BucketId, CommitSeq>,
     /// Replies to send when everything up to a commit is written.
     replies_when_written: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
@@ -56,13 +55,13 @@ pub(super) struct CommitTracker<W> {
     replies_when_synced: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
     /// When the last group commit was requested. See [`Replica::reply_after_group_commit`].
     last_group_commit: Time,
-    /// When the next one is due, if a reply waits for it.
+    /// When the next group commit is due, if a reply is waiting for one.
     next_group_commit: Option<Time>,
     /// The commits that are not written yet, with their sizes in bytes.
     backlog: VecDeque<(CommitSeq, usize)>,
     /// The sum of these sizes.
     backlog_bytes: usize,
-    /// The size of the backlog from which on writes are rejected, in bytes.
+    /// The backlog size at which writes are rejected, in bytes.
     backlog_bytes_max: usize,
     /// Why the disk has failed. Once this is set, the replica acknowledges nothing more.
     disk_failure: Option<String>,
@@ -96,14 +95,14 @@ impl<W> CommitTracker<W> {
         self.unwritten.get(row).copied()
     }
 
-    /// The commit for which reads in a generation of a bucket have to wait, if there is one.
+    /// The commit that reads in a bucket generation must wait for, if any.
     pub(super) fn generation_barrier(&self, id: BucketId) -> Option<CommitSeq> {
         let seq = self.new_generations.get(&id).copied();
-        seq.filter(|at| *at > self.durable_up_to.written)
+        seq.filter(|seq| *seq > self.durable_up_to.written)
     }
 
-    /// Holds back a reply until the commit `seq` is written. [`Replica::advance`] then passes it
-    /// on. If `seq` is `None`, this returns the reply at once.
+    /// Defers a reply until commit `seq` is written, when [`Replica::advance`] releases it. Returns
+    /// the reply immediately if `seq` is `None`.
     pub(super) fn reply_when_written(
         &mut self,
         seq: Option<CommitSeq>,
@@ -195,21 +194,22 @@ impl<W> Replica<W> {
         Ok(())
     }
 
-    /// Commits data that belongs to no vnode, and has it synced. Returns the sequence number of the
-    /// commit.
+    /// Commits data that belongs to no vnode, and requests a sync. Returns the commit's sequence
+    /// number.
     pub(super) fn commit_synced(&mut self, batch: Batch) -> Result<CommitSeq, Rejection> {
         self.check_disk()?;
         Ok(self.commit_unchecked(batch, DurabilityLevel::Synced))
     }
 
-    /// Commits a change to the data of this replica, and gives the commit its number (rule R2).
+    /// Commits a change to this replica's data, with a commit number for rollback detection (rule
+    /// R2).
     pub(super) fn commit_numbered(&mut self, mut batch: Batch, level: DurabilityLevel) {
         self.rollback.number_commit(&mut batch);
         let seq = self.commit_unchecked(batch, level);
-        self.rollback.committed(seq);
+        self.rollback.track_commit(seq);
     }
 
-    /// Commits a batch without a number, even if the disk has failed.
+    /// Commits a batch without a commit number, even if the disk has failed.
     pub(super) fn commit_unchecked(&mut self, batch: Batch, level: DurabilityLevel) -> CommitSeq {
         let bytes = batch.size_bytes();
         let seq = self.storage.commit(batch, level);
@@ -244,7 +244,7 @@ impl<W> Replica<W> {
     }
 }
 
-/// The progress of the disk.
+/// Disk progress.
 impl<W> Replica<W> {
     /// Why the disk has failed, if it has.
     pub(crate) fn disk_failure(&self) -> Option<&str> {
@@ -256,9 +256,9 @@ impl<W> Replica<W> {
         self.commits.check_disk()
     }
 
-    /// Rejects if too much data waits for the disk. Call this before anything is changed. Otherwise
-    /// the memory of a node with a slow disk would grow without limit, because clients and other
-    /// nodes need not wait for it.
+    /// Rejects if the backlog of unwritten data is full. Call this before changing anything.
+    /// Clients and other nodes need not wait for a slow disk, so memory use would otherwise be
+    /// unbounded.
     pub(crate) fn check_backlog(&self) -> Result<(), Rejection> {
         if self.commits.backlog_bytes < self.commits.backlog_bytes_max {
             Ok(())
@@ -272,8 +272,8 @@ impl<W> Replica<W> {
         self.commits.backlog_bytes
     }
 
-    /// Notes the time of the commits since the last call.
-    pub(crate) fn stamp_commits(&mut self, now: Time) {
+    /// Timestamps the commits made since the last call.
+    pub(crate) fn timestamp_commits(&mut self, now: Time) {
         let commits = &mut self.commits;
         let goal = DurableWatermark {
             written: commits.last,
@@ -290,7 +290,7 @@ impl<W> Replica<W> {
         self.commits.stamps.front().map(|(_, at)| *at)
     }
 
-    /// The age of that commit. Zero if there is none.
+    /// The age of the oldest pending commit, or zero if there is none.
     pub(crate) fn disk_lag(&self, now: Time) -> Duration {
         now.since(self.oldest_commit_at().unwrap_or(now))
     }
@@ -305,7 +305,7 @@ impl<W> Replica<W> {
         self.is_synced(self.commits.last)
     }
 
-    /// The condition that everything committed so far is written or synced, depending on `level`.
+    /// Returns a barrier that is reached once all commits so far are durable at `level`.
     pub(super) fn last_barrier(&self, level: DurabilityLevel) -> CommitBarrier {
         let seq = self.commits.last;
         CommitBarrier { seq, level }
@@ -313,26 +313,29 @@ impl<W> Replica<W> {
 
     /// Records that the last commit has changed a row. Reads of the row wait until that commit is
     /// written.
-    pub(super) fn note_unwritten(&mut self, row: Bytes) {
+    pub(super) fn mark_row_unwritten(&mut self, row: Bytes) {
         let last = self.commits.last;
         self.commits.unwritten.insert(row.clone(), last);
         push(&mut self.commits.rows, last, row);
     }
 
-    /// Records that a generation of a bucket has begun, and that the last commit stored its entry.
-    /// Reads in this generation wait until that commit is written. Otherwise, a client could read
-    /// that the new generation is empty, and after a crash see data of the previous one. If
-    /// `is_stored` is false, the entry was not committed because the disk has failed. Then these
-    /// reads are rejected.
-    pub(crate) fn generation_began(&mut self, id: BucketId, is_stored: bool) {
+    /// Records that the last commit stored a new bucket generation. Reads in that generation wait
+    /// until the commit is written. Otherwise a client could see the new, empty generation, and
+    /// then data of the previous one after a crash.
+    ///
+    /// If `is_stored` is false, a disk failure prevented the commit, and those reads are rejected.
+    pub(crate) fn record_new_generation(&mut self, id: BucketId, is_stored: bool) {
         let written = self.commits.durable_up_to.written;
         self.commits.new_generations.retain(|_, seq| *seq > written);
-        let seq = is_stored.then_some(self.commits.last);
-        let seq = seq.unwrap_or(CommitSeq(u64::MAX));
+        let seq = if is_stored {
+            self.commits.last
+        } else {
+            CommitSeq(u64::MAX)
+        };
         self.commits.new_generations.insert(id, seq);
     }
 
-    /// Records how far the disk has come. Calls `notify` for each reply that can be sent now.
+    /// Advances the durable watermark, and calls `notify` for each reply that it releases.
     pub(crate) fn advance(
         &mut self,
         durable_up_to: DurableWatermark,
@@ -366,38 +369,37 @@ impl<W> Replica<W> {
 
 /// Replies that wait for the disk.
 impl<W> Replica<W> {
-    /// Holds back an acknowledgement until `due` is reached. [`Replica::advance`] then passes it
-    /// on. If `due` is already reached, this returns `waiter` at once, and whether the commit is
-    /// synced.
-    pub(crate) fn wait_for(&mut self, due: CommitBarrier, waiter: W) -> Option<(W, bool)> {
-        let synced = self.is_synced(due.seq);
-        match due.level {
+    /// Defers an acknowledgement until `barrier` is reached, when [`Replica::advance`] releases it.
+    /// If it is already reached, returns `waiter` and whether the commit is synced.
+    pub(crate) fn wait_for(&mut self, barrier: CommitBarrier, waiter: W) -> Option<(W, bool)> {
+        let synced = self.is_synced(barrier.seq);
+        match barrier.level {
             _ if synced => Some((waiter, true)),
-            DurabilityLevel::Written if self.commits.durable_up_to.written >= due.seq => {
+            DurabilityLevel::Written if self.commits.durable_up_to.written >= barrier.seq => {
                 Some((waiter, false))
             }
             DurabilityLevel::Written => {
-                push(&mut self.commits.acks_when_written, due.seq, waiter);
+                push(&mut self.commits.acks_when_written, barrier.seq, waiter);
                 None
             }
             DurabilityLevel::Synced => {
-                push(&mut self.commits.acks_when_synced, due.seq, waiter);
+                push(&mut self.commits.acks_when_synced, barrier.seq, waiter);
                 None
             }
         }
     }
 
-    /// Holds back a reply about one record until the record's last commit is written.
-    /// [`Replica::advance`] then passes it on. If the commit is already written, this returns the
-    /// reply at once.
+    /// Defers a reply about one record until the record's last commit is written, when
+    /// [`Replica::advance`] releases it. Returns the reply immediately if that commit is already
+    /// written.
     pub(crate) fn reply_when_record_written(
         &mut self,
         bucket: BucketId,
-        at: &[u8],
+        row: &[u8],
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
-        let unwritten = self.commits.unwritten(at);
+        let unwritten = self.commits.unwritten(row);
         let seq = unwritten.max(self.commits.generation_barrier(bucket));
         self.commits.reply_when_written(seq, reply, waiter)
     }
@@ -426,18 +428,18 @@ impl<W> Replica<W> {
         self.reply_after_next_sync(reply, waiter)
     }
 
-    /// Like [`Replica::reply_when_all_synced`], but waits only for a commit that has requested its
-    /// sync.
+    /// Like [`Replica::reply_when_all_synced`], but waits only for `barrier`, whose sync must
+    /// already have been requested.
     pub(super) fn reply_when_synced(
         &mut self,
-        due: CommitBarrier,
+        barrier: CommitBarrier,
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
-        if self.is_synced(due.seq) {
+        if self.is_synced(barrier.seq) {
             return Some((waiter, reply));
         }
-        let replies = self.commits.replies_when_synced.entry(due.seq);
+        let replies = self.commits.replies_when_synced.entry(barrier.seq);
         replies.or_default().push((waiter, reply));
         None
     }
@@ -456,7 +458,7 @@ impl<W> Replica<W> {
         self.reply_after_next_sync(reply, waiter)
     }
 
-    /// When [`Replica::request_group_commit`] has something to do.
+    /// When to call [`Replica::request_group_commit`] next.
     pub(crate) fn group_commit_at(&self) -> Option<Time> {
         self.commits.next_group_commit
     }
@@ -487,7 +489,7 @@ impl<W> Replica<W> {
     }
 }
 
-pub(crate) fn level_of(durable: bool) -> DurabilityLevel {
+pub(crate) fn durability_level(durable: bool) -> DurabilityLevel {
     if durable {
         DurabilityLevel::Synced
     } else {
@@ -495,7 +497,7 @@ pub(crate) fn level_of(durable: bool) -> DurabilityLevel {
     }
 }
 
-/// Adds an entry to a queue. [`pop_up_to`] needs the queue in ascending order of the commits.
+/// Appends an entry to a queue, which [`pop_up_to`] requires to be in ascending commit order.
 fn push<T>(queue: &mut VecDeque<(CommitSeq, T)>, seq: CommitSeq, entry: T) {
     assert!(queue.back().is_none_or(|(last, _)| *last <= seq));
     queue.push_back((seq, entry));

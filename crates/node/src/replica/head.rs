@@ -1,4 +1,4 @@
-//! The encoding of a *head*: the row of a large record that has the changes since its snapshot.
+//! The encoding of a *head*: the row that holds a large record's changes since its snapshot.
 //! `rows::snapshots` reads and writes both rows.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -19,25 +19,25 @@ pub(crate) struct Head<'a> {
     pub(crate) entries: usize,
     /// The size of the encoded snapshot.
     pub(crate) snapshot_bytes: usize,
-    /// The cost of keeping this snapshot so far, in bytes. It triggers the compaction.
+    /// The accumulated cost of keeping this snapshot, in bytes, which triggers compaction.
     pub(super) debt_bytes: usize,
-    /// An encoded record.
+    /// The changes since the snapshot, encoded as a record.
     pub(super) delta: &'a [u8],
 }
 
 impl<'a> Head<'a> {
-    /// `None` if the row is an encoded record, or malformed.
+    /// Returns `None` if the row is a plain record, or is malformed.
     pub(crate) fn decode(stored: &'a [u8]) -> Option<Self> {
         let (checksum, rest) = stored.strip_prefix(&[HEAD_FORMAT])?.split_first_chunk()?;
         let (digest, rest) = rest.split_first_chunk()?;
         let mut reader = Reader::new(rest);
-        let mut number = || Some(u32::try_from(reader.varint().ok()?).ok()? as usize);
+        let mut read_number = || Some(u32::try_from(reader.varint().ok()?).ok()? as usize);
         Some(Head {
             checksum: *checksum,
             digest: Digest(*digest),
-            entries: number()?,
-            snapshot_bytes: number()?,
-            debt_bytes: number()?,
+            entries: read_number()?,
+            snapshot_bytes: read_number()?,
+            debt_bytes: read_number()?,
             delta: &rest[rest.len() - reader.remaining()..],
         })
     }

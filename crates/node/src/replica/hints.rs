@@ -1,14 +1,13 @@
 //! The hint store for hinted handoff: writes that this node keeps for unreachable primary replicas.
 //!
-//! Each hint is a row. The key of the row names the target node, the vnode, the bucket and the key.
-//! Its value is the record to hand over. Two hints for one key are merged like any two records. The
-//! number of hints and their size are stored for each target, in a row that is rewritten in the
-//! same batch. So a restart need not scan all hints.
+//! Each hint is a row, keyed by target node, vnode, bucket and key, whose value is the record to
+//! hand off. Hints for the same key are merged like any two records. A per-target row with the
+//! number and size of the hints is updated in the same batch, so a restart need not scan them all.
 //!
 //! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when its
-//! incarnation (generation) of the bucket is discarded. If the target is no longer a replica of the
-//! key, another replica takes its place. So it does for an unreachable target, if this node's
-//! region has left the keyspace.
+//! bucket generation is discarded. Another replica takes the target's place if the target is no
+//! longer a replica of the key, or if it is unreachable and this node's region has left the
+//! keyspace.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -19,7 +18,7 @@ use quorate_storage::{Batch, DurabilityLevel, StorageError};
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
-use crate::replica::durability::{CommitBarrier, level_of};
+use crate::replica::durability::{CommitBarrier, durability_level};
 use crate::replica::rows::hints::{self, Hint, HintKey, HintPage, HintUsage};
 use crate::replica::rows::{KeyRef, decode, unreadable};
 use crate::replica::vnode::DotsLoadState;
@@ -28,7 +27,7 @@ use crate::replica::write::merge::decode_changes;
 use crate::replica::write::{VnodeWrite, WriteResult};
 use crate::small_map::SmallMap;
 
-/// The hints for all targets together may take this many times the limit for one target.
+/// The total hint size limit, as a multiple of the per-target limit.
 const FULL_TARGETS_MAX: u64 = 4;
 
 impl<W> Replica<W> {
@@ -45,12 +44,12 @@ impl<W> Replica<W> {
     }
 
     /// The number and size of the hints for each target.
-    pub(crate) fn held(&self) -> &SmallMap<NodeId, HintUsage> {
+    pub(crate) fn hint_usage(&self) -> &SmallMap<NodeId, HintUsage> {
         &self.hints
     }
 
-    /// Whether the hints for one target, or for all together, use 75% of their limit. `limit` is
-    /// the one for a single target, in bytes. A large hint is rejected well below 100%.
+    /// Whether the hints exceed 75% of the per-target or the total limit. `limit` is the per-target
+    /// limit in bytes. A large hint can be rejected well below 100%.
     pub(crate) fn are_hints_nearly_full(&self, limit: u64) -> bool {
         let threshold = limit / 4 * 3;
         let total: u64 = self.hints.values().map(|usage| usage.bytes).sum();
@@ -72,7 +71,8 @@ impl<W> Replica<W> {
     ) -> Result<CommitBarrier, Rejection> {
         let incoming = decode_changes(merge)?;
         let keys = merge.changes.iter().map(|c| (c.bucket, &c.key));
-        let (mut batch, mut rows) = (Batch::new(), Vec::new());
+        let mut batch = Batch::new();
+        let mut rows = Vec::new();
         let changes = keys.zip(&incoming);
         self.merge_into_hints(target, merge.vnode, changes, limit, &mut batch, &mut rows)?;
         Ok(self.commit_hints(batch, rows, merge.durable))
@@ -82,8 +82,8 @@ impl<W> Replica<W> {
     /// creates the dots with a vnode of its own (rule R9). It stores the change as a hint for each
     /// of `targets`. Without targets, it stores nothing and returns no [`CommitBarrier`].
     ///
-    /// `all` are the targets of all hints on this node. The write sees the values of the key in
-    /// these hints. A put without a context replaces them.
+    /// The write sees the key's values in the hints for `all_targets`, the targets of all hints on
+    /// this node. A put without a context replaces those values.
     ///
     /// # Errors
     /// As for [`Replica::store_hint`], if none of the hints can be stored.
@@ -91,46 +91,50 @@ impl<W> Replica<W> {
         &mut self,
         write: &VnodeWrite,
         targets: &[NodeId],
-        all: &[NodeId],
+        all_targets: &[NodeId],
         limit: u64,
     ) -> Result<(Option<CommitBarrier>, Vec<WriteResult>), LocalWriteError> {
         self.check_backlog()?;
         let mut records =
-            write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all))?;
+            write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all_targets))?;
         if self.dots(write.vnode).is_none() {
             let dots = VnodeDots::load(&*self.storage, write.vnode).map_err(|e| unreadable(&e))?;
             self.vnode_state(write.vnode).dots = DotsLoadState::Loaded(Box::new(dots));
         }
-        let made = self.changes(write, &mut records, Role::Fallback)?;
-        let (mut batch, mut rows) = (Batch::new(), Vec::new());
-        let (mut kept, mut rejected) = (0, None);
+        let key_changes = self.compute_changes(write, &mut records, Role::Fallback)?;
+        let mut batch = Batch::new();
+        let mut rows = Vec::new();
+        let mut stored_count = 0;
+        let mut rejected = None;
         for target in targets {
             let keys = write.keys.iter().map(|key| (key.bucket, &key.key));
-            let changes = keys.zip(made.iter().map(|change| &change.record));
+            let changes = keys.zip(key_changes.iter().map(|change| &change.record));
             match self.merge_into_hints(*target, write.vnode, changes, limit, &mut batch, &mut rows)
             {
-                Ok(()) => kept += 1,
+                Ok(()) => stored_count += 1,
                 Err(rejection) => rejected = Some(rejection),
             }
         }
-        if let Some(rejection) = rejected.filter(|_| kept == 0) {
+        if stored_count == 0
+            && let Some(rejection) = rejected
+        {
             return Err(rejection.into());
         }
-        if kept == 0
+        if stored_count == 0
             && let Some(dots) = self.dots_mut(write.vnode)
         {
-            // All primaries have come back in the meantime. So the write is stored only there, and
-            // the hints here do not contain it.
-            dots.hints_outdated();
+            // All primaries have become reachable again, so only they store the write, and the
+            // local hints do not contain it.
+            dots.mark_hinted_totals_stale();
         }
-        let due = (kept > 0).then(|| self.commit_hints(batch, rows, write.durable));
-        let made = write.keys.iter().zip(made).zip(records);
-        let written = made.map(|((key, change), loaded)| {
+        let barrier = (stored_count > 0).then(|| self.commit_hints(batch, rows, write.durable));
+        let per_key = write.keys.iter().zip(key_changes).zip(records);
+        let written = per_key.map(|((key, change), loaded)| {
             let mut record = loaded.into_record();
             record.merge(&change.record);
             WriteResult::new(key, change, record.into())
         });
-        Ok((due, written.collect()))
+        Ok((barrier, written.collect()))
     }
 
     /// Replies to a read of a key's hints for any of `targets`. The reply waits for the disk as in
@@ -146,10 +150,10 @@ impl<W> Replica<W> {
             Ok(record) => ReplicaReply::Record(record.encode()),
             Err(rejection) => ReplicaReply::Rejected(rejection),
         };
-        let at = KeyRef::new(read.vnode, read.bucket, &read.key);
+        let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
         let unwritten = targets
             .iter()
-            .filter_map(|target| self.commits.unwritten(&hints::row_of(*target, at)));
+            .filter_map(|target| self.commits.unwritten(&hints::row_of(*target, key_ref)));
         let seq = unwritten
             .max()
             .max(self.commits.generation_barrier(read.bucket));
@@ -164,14 +168,14 @@ impl<W> Replica<W> {
         key: &[u8],
         targets: &[NodeId],
     ) -> Result<Record, Rejection> {
-        let mut all = Record::new();
+        let mut merged = Record::new();
         for target in targets {
             let row = hints::row_of(*target, KeyRef::new(vnode, bucket, key));
             if let Some(stored) = hints::get(self.storage(), &row)? {
-                all.merge(&decode(&stored)?);
+                merged.merge(&decode(&stored)?);
             }
         }
-        Ok(all)
+        Ok(merged)
     }
 
     /// The next hints for `target`, and where to continue. See [`hints::page`].
@@ -185,21 +189,21 @@ impl<W> Replica<W> {
         hints::page(self.storage(), target, from, count, bytes)
     }
 
-    /// Deletes a hint. `only` is the record that was handed over: if the hint has changed since, it
-    /// stays. Returns whether the hint was deleted.
+    /// Deletes a hint, and returns whether it did. If `expected` is the record that was handed off,
+    /// a hint that has changed since then is kept.
     ///
     /// # Errors
-    /// A rejection, if the disk has failed or cannot be read. The hint stays.
+    /// Fails without deleting the hint if the disk has failed or cannot be read.
     pub(crate) fn drop_hint(
         &mut self,
         row: &Bytes,
-        only: Option<&Bytes>,
+        expected: Option<&Bytes>,
     ) -> Result<bool, Rejection> {
         self.check_disk()?;
         let Some(stored) = hints::get(self.storage(), row)? else {
             return Ok(false);
         };
-        if only.is_some_and(|only| *only != stored) {
+        if expected.is_some_and(|expected| *expected != stored) {
             return Ok(false);
         }
         let mut batch = Batch::new();
@@ -208,21 +212,29 @@ impl<W> Replica<W> {
         Ok(true)
     }
 
-    /// Adds the deletion of a hint to `batch`. `record` is the size of the hint's record in bytes.
-    pub(super) fn put_hint_deletion(&mut self, row: &Bytes, record: usize, batch: &mut Batch) {
+    /// Adds the deletion of a hint to `batch`, and updates the target's usage.
+    pub(super) fn put_hint_deletion(
+        &mut self,
+        row: &Bytes,
+        record_bytes: usize,
+        batch: &mut Batch,
+    ) {
         hints::delete(row.clone(), batch);
         let Some(HintKey { target, vnode, .. }) = HintKey::parse(row) else {
             return;
         };
         if let Some(dots) = self.dots_mut(vnode) {
-            dots.hints_outdated();
+            dots.mark_hinted_totals_stale();
         }
-        let held = self.hints.entry(target).or_default();
-        let size = (row.len() + record) as u64;
-        held.count = held.count.checked_sub(1).expect("every hint is counted");
-        held.bytes = held.bytes.checked_sub(size).expect("every hint is counted");
-        hints::put_usage(target, *held, batch);
-        if held.count == 0 {
+        let usage = self.hints.entry(target).or_default();
+        let size = (row.len() + record_bytes) as u64;
+        usage.count = usage.count.checked_sub(1).expect("every hint is counted");
+        usage.bytes = usage
+            .bytes
+            .checked_sub(size)
+            .expect("every hint is counted");
+        hints::put_usage(target, *usage, batch);
+        if usage.count == 0 {
             self.hints.remove(&target);
         }
     }
@@ -230,7 +242,7 @@ impl<W> Replica<W> {
     /// Merges changes into the hints for a target. Adds the rows that have changed to `rows`.
     ///
     /// # Errors
-    /// A rejection. Then none of the changes is in `batch`.
+    /// On failure, none of the changes is added to `batch`.
     fn merge_into_hints<'a>(
         &mut self,
         target: NodeId,
@@ -240,19 +252,20 @@ impl<W> Replica<W> {
         batch: &mut Batch,
         rows: &mut Vec<Bytes>,
     ) -> Result<(), Rejection> {
-        let held = self.hints.get(&target).copied();
-        let (mut merged, mut changed) = (Batch::new(), Vec::new());
+        let usage_before = self.hints.get(&target).copied();
+        let mut merged = Batch::new();
+        let mut changed = Vec::new();
         for ((bucket, key), incoming) in changes {
             let row = hints::row_of(target, KeyRef::new(vnode, bucket, key));
             match self.merge_into_hint(target, row, incoming, limit, &mut merged) {
                 Ok(None) => {}
                 Ok(Some(row)) => {
                     changed.push(row);
-                    self.notifications.note(bucket, key);
+                    self.notifications.notify_changed(bucket, key);
                 }
                 Err(rejection) => {
-                    match held {
-                        Some(held) => self.hints.insert(target, held),
+                    match usage_before {
+                        Some(usage) => self.hints.insert(target, usage),
                         None => self.hints.remove(&target),
                     };
                     return Err(rejection);
@@ -283,39 +296,37 @@ impl<W> Replica<W> {
         let encoded = record.encode();
         let before = stored.map_or(0, |stored| row.len() + stored.len()) as u64;
         let after = (row.len() + encoded.len()) as u64;
-        let held = self.hints.get(&target).copied().unwrap_or_default();
-        let bytes = held.bytes - before + after;
-        let of_others = self.hints.values().map(|held| held.bytes).sum::<u64>() - held.bytes;
-        let limit = limit.min(
-            limit
-                .saturating_mul(FULL_TARGETS_MAX)
-                .saturating_sub(of_others),
-        );
+        let usage = self.hints.get(&target).copied().unwrap_or_default();
+        let bytes = usage.bytes - before + after;
+        let total_bytes: u64 = self.hints.values().map(|usage| usage.bytes).sum();
+        let other_targets_bytes = total_bytes - usage.bytes;
+        let total_limit = limit.saturating_mul(FULL_TARGETS_MAX);
+        let limit = limit.min(total_limit.saturating_sub(other_targets_bytes));
         if bytes > limit && after > before {
             return Err(Rejection::HintsFull {
-                held: held.bytes,
+                held: usage.bytes,
                 limit,
             });
         }
-        let count = held.count + u64::from(before == 0);
-        let held = HintUsage { count, bytes };
-        self.hints.insert(target, held);
+        let count = usage.count + u64::from(before == 0);
+        let usage = HintUsage { count, bytes };
+        self.hints.insert(target, usage);
         let hint = Hint {
             row: row.clone(),
             record: encoded,
         };
-        hints::put(target, hint, held, batch);
+        hints::put(target, hint, usage, batch);
         Ok(Some(row))
     }
 
     fn commit_hints(&mut self, batch: Batch, rows: Vec<Bytes>, durable: bool) -> CommitBarrier {
-        let level = level_of(durable);
+        let level = durability_level(durable);
         // Even if nothing changed, sync if that is required, because a hint that was already here
         // may not be on disk yet.
         if !batch.is_empty() || (durable && !self.is_all_synced()) {
             self.commit_numbered(batch, level);
             for row in rows {
-                self.note_unwritten(row);
+                self.mark_row_unwritten(row);
             }
         }
         self.last_barrier(level)

@@ -34,13 +34,12 @@ pub(crate) struct LayoutHistoryUpdate {
 
 /// Layouts.
 impl<W> Replica<W> {
-    /// Stores new layouts with their keyspace purge markers, and requests a sync. `retires` says
-    /// whether they retire a layout.
+    /// Stores new layouts with their keyspace purge markers, and requests a sync.
     pub(crate) fn store_layouts(
         &mut self,
         layouts: &LiveLayouts,
         keyspace_purges: &[PurgeMarkerUpdate],
-        retires: bool,
+        retires_layout: bool,
     ) -> Result<CommitSeq, Rejection> {
         let mut batch = Batch::new();
         meta::put_layouts(layouts, &mut batch);
@@ -54,13 +53,13 @@ impl<W> Replica<W> {
                 }
             }
         }
-        // The witnesses of a retired layout get no more reports. The number of this commit tells
-        // them that each disk with that layout is outdated (rule R2).
-        if retires {
+        // The witnesses of a retired layout receive no more reports. This commit's number lets them
+        // recognize any disk that still has that layout as outdated (rule R2).
+        if retires_layout {
             self.rollback.number_commit(&mut batch);
         }
         let seq = self.commit_synced(batch)?;
-        self.rollback.committed(seq);
+        self.rollback.track_commit(seq);
         Ok(seq)
     }
 

@@ -1,14 +1,13 @@
-//! The replica side of a node. It reads and merges records, assigns write ids (dots), and
-//! acknowledges a write when the disk has it. Coordinators on this node and on other nodes send it
-//! the same requests.
+//! The replica side of a node: reads and merges records, assigns write ids (dots), and acknowledges
+//! writes once they are on disk. Local and remote coordinators send it the same requests.
 //!
-//! What a node can do with its own data alone belongs here. A replica sends no messages, and knows
-//! neither the layouts nor the bucket table. Its callers check whether a request is for this node.
+//! This module covers everything that a node does with only its local data. A replica sends no
+//! messages, and knows neither the layouts nor the bucket table, so its callers must check that a
+//! request belongs on this node.
 //!
-//! *Invariant:* only this folder reads storage, builds batches and commits them.
+//! *Invariant:* only this module reads storage, builds batches and commits them.
 //!
-//! `docs/architecture.md` has a table of the folders. A job that works on many records runs in time
-//! slices.
+//! `docs/architecture.md` lists the submodules. Jobs that process many records run in time slices.
 
 pub(crate) mod acceptor;
 pub(crate) mod deletion;
@@ -79,28 +78,28 @@ pub(crate) struct Replica<W> {
     acceptors: BTreeMap<VnodeId, Acceptor>,
     /// Vnodes that may have tombstones to garbage-collect.
     vnodes_with_tombstones: BTreeSet<VnodeId>,
-    /// The keys that are being checked for missing values, by the storage key of their record. Each
-    /// has the dots of these values, until a removal for the key arrives (rule R3).
+    /// The keys with a running missing-value check, by storage key, with the dots of the missing
+    /// values. An entry is removed when a removal for its key arrives (rule R3).
     removal_watches: BTreeMap<Bytes, Vec<Dot>>,
-    /// How many keys are marked as corrupt or lost, and not repaired yet (rule R18). The number may
-    /// be too high, but never too low. The marks themselves are only on disk.
+    /// An upper bound for the number of keys that are marked as corrupt or lost (rule R18). The
+    /// marks themselves are only on disk.
     corrupt_keys: u64,
-    /// The corrupt records and tree entries that were found and not reported yet.
+    /// The corrupt records and Merkle leaves that have been found but not yet reported.
     corruption_found: VecDeque<Corruption>,
-    /// How many more keys without an expiry time each bucket has since the start of the node.
+    /// The net growth in keys without a TTL since startup, per bucket.
     non_expiring: BTreeMap<BucketId, i64>,
     large_counters: LargeCounters,
-    /// The row of residual tombstones from which trimming continues.
+    /// The row at which the trimming of residual tombstones resumes.
     trimmed: Option<Vec<u8>>,
     rollback: RollbackDetector,
     member_state: MemberState,
-    /// The dots of values that this replica rejected because it had seen them before. A
-    /// missing-value check decides whether they were deleted or lost (rule R3). It ignores vnodes
-    /// that this node no longer holds.
+    /// The dots of values that this replica rejected as already seen. A missing-value check decides
+    /// whether they were deleted or lost (rule R3), and ignores vnodes that this node no longer
+    /// holds.
     awaiting_check: BTreeMap<OwnedKey, BTreeSet<Dot>>,
-    /// The dots of values that such checks have recently found to be deleted. A record that had to
-    /// wait for a check arrives again later. Without this set, it would have to wait again if the
-    /// tombstones are purged before that. The set spares only the wait: the check is repeated.
+    /// The dots of values that recent missing-value checks found to be deleted. A record that had
+    /// to wait for a check is sent again later, and would have to wait again if the tombstones were
+    /// purged in between. This set avoids that wait, but the check itself is still repeated.
     found_deleted: BTreeSet<Dot>,
     rng: ChaCha12Rng,
     /// Which commits are on disk, and which requests wait for them.
@@ -111,12 +110,12 @@ pub(crate) struct Replica<W> {
     record_cache: RecordCache,
     dot_cache: DotCache,
     reserve: DiskReserve,
-    /// The time of day at the current input.
+    /// The wall-clock time of the input being processed.
     wall_clock: WallClock,
-    /// How far the deletion of expired values has come.
+    /// The position of the expiry sweep.
     sweep: SweepCursor,
     in_grace_period: GracePeriodEstimate,
-    /// The commit that records the loss of state that the driver reported at the start.
+    /// The commit that records a state loss reported by the driver at startup.
     loss_at: Option<CommitSeq>,
     /// The number and size of the hints for each target.
     hints: SmallMap<NodeId, HintUsage>,
@@ -183,7 +182,7 @@ impl<W> Replica<W> {
         &*self.storage
     }
 
-    /// The time of day at the current input.
+    /// The wall-clock time of the input being processed.
     pub(crate) fn wall_clock(&self) -> WallClock {
         self.wall_clock
     }
@@ -192,7 +191,7 @@ impl<W> Replica<W> {
         self.wall_clock = wall_clock;
     }
 
-    /// The clock of a vnode. It is read from disk if the vnode was not used since the start.
+    /// Returns a vnode's dot clock, reading it from disk if the vnode is not loaded.
     pub(crate) fn clock(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
             Some(dots) => Ok(dots.clock().to_set()),
@@ -200,8 +199,8 @@ impl<W> Replica<W> {
         }
     }
 
-    /// The dots that a vnode has seen, or has adopted from other replicas. It rejects delayed
-    /// copies of their values. They are read from disk if the vnode was not used since the start.
+    /// Returns the dots that a vnode has seen or adopted, and whose delayed values it therefore
+    /// rejects. Reads them from disk if the vnode is not loaded.
     pub(crate) fn seen(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
             Some(dots) => Ok(dots.copy_of_seen()),
@@ -209,9 +208,9 @@ impl<W> Replica<W> {
         }
     }
 
-    /// How often a key of this vnode has got other values. `None` if the vnode was not used since
-    /// the start.
-    pub(crate) fn changes_of(&self, id: VnodeId) -> Option<u64> {
+    /// Returns the number of value changes in a vnode since it was loaded, or `None` if it is not
+    /// loaded.
+    pub(crate) fn change_count(&self, id: VnodeId) -> Option<u64> {
         self.dots(id).map(VnodeDots::changes)
     }
 
@@ -225,8 +224,8 @@ impl<W> Replica<W> {
         self.member_state = member_state;
     }
 
-    /// The record of a key. `None` if there is none, or if it cannot be read. Unlike
-    /// [`Replica::load_record`], this changes nothing.
+    /// Returns a key's record, or `None` if it is absent or unreadable. Unlike
+    /// [`Replica::load_record`], this has no side effects.
     pub(crate) fn stored_record(
         &self,
         vnode: VnodeId,
@@ -242,7 +241,7 @@ impl<W> Replica<W> {
         &self.large_counters
     }
 
-    /// Like [`Replica::large_counters`], for the scrub.
+    /// Mutable access to [`Replica::large_counters`], for the scrub.
     pub(crate) fn large_counters_mut(&mut self) -> &mut LargeCounters {
         &mut self.large_counters
     }
@@ -255,18 +254,19 @@ impl<W> Replica<W> {
         self.vnodes_with_tombstones.remove(&vnode);
     }
 
-    /// The vnodes that may have got rows since the start, and those with an acceptor row.
+    /// The vnodes that may have gained rows since startup, and those with an acceptor row.
     pub(crate) fn vnodes_with_new_rows(&self) -> impl Iterator<Item = VnodeId> {
-        let vnodes = self.vnodes.iter();
-        let used = vnodes.filter(|(_, vnode)| vnode.may_have_rows());
-        used.map(|(id, _)| *id)
+        self.vnodes
+            .iter()
+            .filter(|(_, vnode)| vnode.may_have_rows())
+            .map(|(id, _)| *id)
             .chain(self.acceptors.keys().copied())
     }
 
-    /// Loads the dots of a vnode, if it was not used since the start.
+    /// Loads a vnode's dots, unless they are already loaded.
     ///
     /// # Errors
-    /// A rejection, if the disk has failed or the dots cannot be read.
+    /// Fails if the disk has failed or the dots cannot be read.
     pub(crate) fn load_vnode(&mut self, id: VnodeId) -> Result<(), Rejection> {
         self.vnode(id).map(|_| ())
     }
@@ -281,7 +281,7 @@ impl<W> Replica<W> {
         vnode.is_ok_and(|vnode| dots.any(|dot| vnode.clock().contains(dot)))
     }
 
-    /// The state of a vnode, also if its dots are not loaded.
+    /// Returns a vnode's in-memory state, creating it if needed. Does not load its dots.
     fn vnode_state(&mut self, id: VnodeId) -> &mut Vnode {
         self.vnodes.entry(id).or_default()
     }
@@ -291,7 +291,7 @@ impl<W> Replica<W> {
         self.vnodes.get(&id).and_then(Vnode::dots)
     }
 
-    /// Like [`Replica::dots`].
+    /// The mutable version of [`Replica::dots`].
     fn dots_mut(&mut self, id: VnodeId) -> Option<&mut VnodeDots> {
         self.vnodes.get_mut(&id).and_then(Vnode::dots_mut)
     }
@@ -305,30 +305,38 @@ impl<W> Replica<W> {
         key: &[u8],
     ) -> Result<Record, Rejection> {
         self.vnode(id)?;
-        let at = KeyRef::new(id, bucket, key);
-        let stored = records::get(self.storage(), at);
-        self.check_loaded(at, stored.as_ref())?;
+        let key_ref = KeyRef::new(id, bucket, key);
+        let stored = records::get(self.storage(), key_ref);
+        self.check_loaded(key_ref, stored.as_ref())?;
         stored
     }
 
-    /// Marks a key as corrupt if its record is, and restores a lost row of the tombstone index.
+    /// Checks the result of loading a record: marks the key if the record is corrupt, and restores
+    /// its tombstone index row if that was lost.
     fn check_loaded(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         loaded: Result<&Record, &Rejection>,
     ) -> Result<(), Rejection> {
         if let Err(Rejection::Corrupt(_)) = loaded {
-            let key = Bytes::copy_from_slice(at.key);
-            self.mark_corrupt(at.vnode, at.bucket, &key, CorruptionKind::UnreadableRecord);
+            let key = Bytes::copy_from_slice(key_ref.key);
+            self.mark_corrupt(
+                key_ref.vnode,
+                key_ref.bucket,
+                &key,
+                CorruptionKind::UnreadableRecord,
+            );
         }
-        if loaded.is_ok_and(Record::needs_purge) && tombstone_index::is_lost(self.storage(), at)? {
-            // Garbage collection finds the tombstones only by this row.
-            self.rewrite_tombstone_row(at);
+        if loaded.is_ok_and(Record::needs_purge)
+            && tombstone_index::is_lost(self.storage(), key_ref)?
+        {
+            // Garbage collection can only find the tombstones through this row.
+            self.rewrite_tombstone_row(key_ref);
         }
         Ok(())
     }
 
-    /// Returns the dots of a vnode, and loads them if it was not used since the start.
+    /// Returns a vnode's dots, loading them on first use.
     fn vnode(&mut self, id: VnodeId) -> Result<&mut VnodeDots, Rejection> {
         self.check_disk()?;
         self.vnode_unchecked(id)
@@ -361,13 +369,11 @@ impl<W> Replica<W> {
         }
     }
 
-    /// The dots that the other replica of this vnode's exchange has seen. While a vnode
-    /// recovers or is bootstrapped, it rejects delayed copies of their values. `None` for all other
-    /// vnodes.
+    /// The dots seen by this vnode's exchange partner. A recovering or bootstrapping vnode rejects
+    /// delayed values with these dots. `None` for all other vnodes.
     ///
-    /// The other replica may have deleted a value and purged its tombstone. During the exchange, a
-    /// delayed copy of that value may arrive here. If this vnode accepted it, it would show the
-    /// deleted value.
+    /// The partner may have deleted a value and purged its tombstone. Accepting a delayed duplicate
+    /// of that value during the exchange would resurrect it.
     fn peer_seen(&self, id: VnodeId) -> Option<&DotSet> {
         self.vnodes.get(&id)?.peer_seen.as_ref()
     }

@@ -11,7 +11,8 @@ impl<W> Replica<W> {
         self.storage.is_slow()
     }
 
-    /// The targets for the rows of a request. A record in the record cache needs only its head.
+    /// Returns the prefetch targets for a request's rows. A record in the record cache needs only
+    /// its head.
     pub(crate) fn request_targets(
         &self,
         rows: &[Row],
@@ -23,29 +24,30 @@ impl<W> Replica<W> {
         {
             return vec![PrefetchTarget::Either(shortcut, rows.to_vec())];
         }
-        let target = |row: Row| {
-            if is_cached(&row) {
-                PrefetchTarget::Either(PrefetchSkipRule::if_present(row), Vec::new())
+        let mut targets = Vec::with_capacity(rows.len());
+        for row in rows {
+            targets.push(if is_cached(row) {
+                PrefetchTarget::Either(PrefetchSkipRule::if_present(row.clone()), Vec::new())
             } else {
-                PrefetchTarget::Row(row)
-            }
-        };
-        rows.iter().cloned().map(target).collect()
+                PrefetchTarget::Row(row.clone())
+            });
+        }
+        targets
     }
 
     /// Starts loading rows into the cache. Returns `None` if they are all cached already.
     #[must_use = "dropping the ticket cancels the reads"]
     pub(crate) fn prefetch(
         &self,
-        wanted: Vec<PrefetchTarget>,
+        targets: Vec<PrefetchTarget>,
         priority: Priority,
     ) -> Option<PrefetchTicket> {
-        self.storage.prefetch(wanted, priority)
+        self.storage.prefetch(targets, priority)
     }
 }
 
-/// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
-/// steps apart, if another one may be the next by then.
+/// Pauses incremental work until the rows for its next step are cached. `K` identifies the step, in
+/// case a different one is next when the prefetch completes.
 #[derive(Debug)]
 pub(crate) struct Prefetch<K = ()>(Option<(K, PrefetchTicket)>);
 
@@ -56,7 +58,7 @@ impl<K> Default for Prefetch<K> {
 }
 
 impl<K: PartialEq> Prefetch<K> {
-    /// Whether the work waits for the disk. It must not ask to be woken then.
+    /// Whether a prefetch is in flight. If so, the caller must not schedule a wakeup.
     pub(crate) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|(_, ticket)| !ticket.is_done())
     }
@@ -66,25 +68,25 @@ impl<K: PartialEq> Prefetch<K> {
         self.0.as_ref().is_some_and(|(_, ticket)| ticket.is_done())
     }
 
-    /// Whether a step of background work may run now. If not, this begins to prefetch its rows. Ask
-    /// again after [`Input::Prefetched`](crate::Input::Prefetched). `wanted` is called only if the
-    /// disk is slow.
+    /// Whether a step of background work may run now. If not, starts prefetching its rows, and the
+    /// caller should retry after [`Input::Prefetched`](crate::Input::Prefetched). `targets` is
+    /// called only if the disk is slow.
     pub(crate) fn may_run<W>(
         &mut self,
         replica: &Replica<W>,
         step: K,
-        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
+        targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
-        self.may_run_for(Priority::Background, replica, step, wanted)
+        self.may_run_with_priority(Priority::Background, replica, step, targets)
     }
 
-    /// Like [`Prefetch::may_run`], with this priority.
-    pub(crate) fn may_run_for<W>(
+    /// Like [`Prefetch::may_run`], with an explicit priority.
+    pub(crate) fn may_run_with_priority<W>(
         &mut self,
         priority: Priority,
         replica: &Replica<W>,
         step: K,
-        wanted: impl FnOnce() -> Vec<PrefetchTarget>,
+        targets: impl FnOnce() -> Vec<PrefetchTarget>,
     ) -> bool {
         if self.is_waiting() {
             return false;
@@ -98,7 +100,7 @@ impl<K: PartialEq> Prefetch<K> {
         {
             return true;
         }
-        let ticket = replica.prefetch(wanted(), priority);
+        let ticket = replica.prefetch(targets(), priority);
         self.0 = ticket.map(|ticket| (step, ticket));
         self.0.is_none()
     }

@@ -71,7 +71,7 @@ impl LoadedRecord {
 }
 
 impl LargeRecordState {
-    /// Follows a merge that has made `diff` to `record`.
+    /// Updates the state after a merge has applied `diff` to `record`.
     pub(super) fn update(&mut self, record: &mut Record, diff: &RecordDiff) {
         for sibling in diff.delta.live() {
             record.detach_payload(sibling.range.dot);
@@ -82,7 +82,7 @@ impl LargeRecordState {
     /// An upper estimate of the memory of a cache entry, in bytes.
     fn memory_bytes(&self, record: &Record) -> usize {
         let row_bytes =
-            self.head.len() + Head::decode(&self.head).map_or(0, |it| it.snapshot_bytes);
+            self.head.len() + Head::decode(&self.head).map_or(0, |head| head.snapshot_bytes);
         let payload_bytes = row_bytes + record.live().len() * PAYLOAD_OVERHEAD_BYTES;
         self.buffer_bytes
             + self.head.len()
@@ -135,9 +135,9 @@ impl RecordCache {
     }
 
     /// Caches a record if it is large and fits, and evicts the least recently used ones.
-    pub(super) fn insert(&mut self, at: KeyRef<'_>, loaded: LoadedRecord) {
+    pub(super) fn insert(&mut self, key_ref: KeyRef<'_>, loaded: LoadedRecord) {
         let Some(large) = &loaded.large else { return };
-        let row = Bytes::from(at.row());
+        let row = Bytes::from(key_ref.row());
         self.take(&row);
         let bytes = row.len() + large.memory_bytes(&loaded.record);
         if bytes > self.bytes_max {
@@ -161,7 +161,8 @@ impl RecordCache {
         );
     }
 
-    /// Counts an operation on a large record. `result` is that of its index.
+    /// Counts an operation on a large record as indexed or unindexed, depending on whether the
+    /// index produced a `result`.
     pub(super) fn count_operation<T>(&mut self, result: Option<T>) -> Option<T> {
         match result {
             Some(_) => self.stats.indexed_operations += 1,
@@ -188,44 +189,42 @@ impl<W> Replica<W> {
 
     /// Like [`Replica::load_record`], but takes a large record out of the cache. Return it with
     /// [`RecordCache::insert`].
-    pub(super) fn take_record(&mut self, at: KeyRef<'_>) -> Result<LoadedRecord, Rejection> {
-        self.vnode(at.vnode)?;
-        let row = at.row();
+    pub(super) fn take_record(&mut self, key_ref: KeyRef<'_>) -> Result<LoadedRecord, Rejection> {
+        self.vnode(key_ref.vnode)?;
+        let row = key_ref.row();
         let loaded = records::get_bytes(self.storage(), &row)
             .and_then(|stored| self.take_or_decode(&row, &stored.unwrap_or_default()));
-        self.check_loaded(at, loaded.as_ref().map(|loaded| &*loaded.record))?;
+        self.check_loaded(key_ref, loaded.as_ref().map(|loaded| &*loaded.record))?;
         loaded
     }
 
-    /// Like [`Replica::load_record`], through the cache. Requests must use this, because they do
-    /// not
-    /// prefetch the snapshot of a cached record.
+    /// Like [`Replica::load_record`], but through the cache. Requests must use this, because they
+    /// do not prefetch the snapshot of a cached record.
     pub(crate) fn load_cached(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
     ) -> Result<Arc<Record>, Rejection> {
-        let at = KeyRef::new(vnode, bucket, key);
-        let loaded = self.take_record(at)?;
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        let loaded = self.take_record(key_ref)?;
         let record = Arc::clone(&loaded.record);
-        self.record_cache.insert(at, loaded);
+        self.record_cache.insert(key_ref, loaded);
         Ok(record)
     }
 
-    /// The record for a row that was just read.
+    /// Returns the record for a row that was just read, from the cache if its head matches.
     pub(super) fn take_or_decode(
         &mut self,
         row: &[u8],
         stored: &Bytes,
     ) -> Result<LoadedRecord, Rejection> {
-        let is_valid = |cached: &LoadedRecord| {
-            cached
+        if let Some(cached) = self.record_cache.take(row)
+            && cached
                 .large
                 .as_ref()
                 .is_some_and(|large| large.head == *stored)
-        };
-        if let Some(cached) = self.record_cache.take(row).filter(is_valid) {
+        {
             self.record_cache.stats.hits += 1;
             return Ok(cached);
         }

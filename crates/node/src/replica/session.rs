@@ -1,14 +1,14 @@
 //! The causal history of a client's session, for session guarantees.
 //!
-//! A session token must stay small, although its client may remove any number of values. So the
-//! history is exact only for the latest removals, and has a bound for all others:
+//! A session token must remain small, although its client may remove any number of values. The
+//! history is therefore exact only for the latest removals, and approximates the others:
 //!
-//! - For each actor, one interval contains all older removals. A value in this interval that the
-//!   session was not shown is *ambiguous*: it may be removed, or be new to the session.
-//! - If that is not enough, the session is *truncated*. It then says nothing about any value.
+//! - Per actor, a single interval summarizes all older removals. A value in this interval that the
+//!   session has not seen is *ambiguous*: it may have been removed, or be new to the session.
+//! - If that is not enough, the session is *truncated*, and has no information about any value.
 //!
-//! A read needs all replicas if it finds an ambiguous value, or if its session is truncated. One of
-//! them has each write that the session has seen.
+//! A read that finds an ambiguous value, or whose session is truncated, must query all replicas,
+//! because each write that the session has seen is on at least one of them.
 //!
 //! A session neither tracks nor hides the items that store operation ids. Clients do not see them,
 //! and a replica that has a counter total also has its ids (decision 23).
@@ -75,10 +75,11 @@ fn coalesced_tombstones(record: &Record) -> DotSet {
     coalesced
 }
 
-/// How many intervals of removed dots a session remembers exactly for each actor.
+/// The maximum number of intervals of removed dots that a session tracks exactly, per actor.
 const INTERVALS_MAX: usize = 64;
 
-/// Of how many actors a session remembers removed dots. Each start of a node adds an actor.
+/// The maximum number of actors whose removed dots a session tracks. Each node restart adds an
+/// actor.
 const ACTORS_MAX: usize = 64;
 
 /// A session's history of one key.
@@ -87,17 +88,17 @@ pub(crate) struct Session {
     /// The dots of the values that the session has read or written, and has not seen removed. This
     /// includes expired values, and the markers of deletes that win by their timestamps.
     pub(crate) shown: DotSet,
-    /// Those of them that ever had an expiry time, by the greatest one that the session has seen.
+    /// The dots in `shown` that ever had an expiry time, grouped by the greatest one seen.
     expiry_times: BTreeMap<ExpiryTime, DotSet>,
     /// The dots of values that the session must not see any more. They are never sent to a replica,
     /// because the session only assumes that some of them were removed. The intervals may span live
     /// id chunks, which a session never hides.
     removed: DotSet,
-    /// For each actor, one interval that contains all dots for which `removed` had no room.
+    /// Per actor, one interval that covers all dots that did not fit in `removed`.
     removed_summary: DotSet,
-    /// Whether the session has seen more than the other fields say.
+    /// Whether the session has seen more than the other fields record.
     is_truncated: bool,
-    /// Whether the session has dropped removals that all primaries have. A hint may lack them.
+    /// Whether the session has dropped removals that all primaries have, but that a hint may lack.
     needs_primary: bool,
     /// The fallbacks whose hints may be the only copies of writes that the session has seen.
     hint_holders: BTreeSet<NodeId>,
@@ -107,11 +108,11 @@ pub(crate) struct Session {
     /// The latest timestamp that the session has seen, in milliseconds since the Unix epoch. 0 if
     /// there is none.
     latest_ms: u64,
-    /// Whether the session has had any response for the key, even that it has no value.
+    /// Whether the session has received any response for the key, including "not found".
     knows_key: bool,
 }
 
-pub(crate) fn bad(error: DecodeError) -> Rejection {
+pub(crate) fn invalid_session_rejection(error: DecodeError) -> Rejection {
     Rejection::BadContext(format!("cannot decode the session: {error}"))
 }
 
@@ -124,7 +125,7 @@ impl Session {
             rules.hide_expired(&mut visible, now_ms);
             (visible.context().ranges().to_vec(), Timestamp::default())
         } else {
-            // If the record is malformed, the client is not shown anything from it either.
+            // If the record is malformed, the client does not see any of it either.
             let context = rules.context(record).unwrap_or_default();
             (Vec::new(), context.latest())
         };
@@ -202,7 +203,8 @@ impl Session {
             ..Session::default()
         };
         for _ in 0..reader.count(18)? {
-            let (actor, counter) = (reader.actor()?, reader.varint()?);
+            let actor = reader.actor()?;
+            let counter = reader.varint()?;
             let dot = Dot { actor, counter };
             let after = reader.varint()?;
             session.replaces.push(DotRange { dot, after });
@@ -215,7 +217,8 @@ impl Session {
         session.knows_key = reader.byte()? != 0;
         session.removed_summary = reader.dots()?;
         for _ in 0..reader.count(3)? {
-            let (time, dots) = (reader.expiry_time()?, reader.dots()?);
+            let time = reader.expiry_time()?;
+            let dots = reader.dots()?;
             session.shown.join(&dots);
             session.expiry_times.insert(time, dots);
         }
@@ -225,22 +228,22 @@ impl Session {
         Ok(session)
     }
 
-    /// Adds what the same session has seen in another request.
+    /// Merges in the state that another request of the same session has produced.
     pub(crate) fn join(&mut self, other: Session) {
         // One request may have seen a value whose removal the other one does not remember exactly.
         self.is_truncated |= other.is_truncated
-            || !self.ambiguous(&other.shown).is_empty()
-            || !other.ambiguous(&self.shown).is_empty();
+            || !self.ambiguous_dots(&other.shown).is_empty()
+            || !other.ambiguous_dots(&self.shown).is_empty();
         self.removed.join(&other.removed);
         self.shown.join(&other.shown);
         self.shown.subtract(&self.removed);
         for (time, dots) in other.expiry_times {
             self.expiry_times.entry(time).or_default().join(&dots);
         }
-        let mut left = self.shown.clone();
+        let mut unassigned = self.shown.clone();
         for dots in self.expiry_times.values_mut().rev() {
-            *dots = dots.intersection(&left);
-            left.subtract(dots);
+            *dots = dots.intersection(&unassigned);
+            unassigned.subtract(dots);
         }
         self.expiry_times.retain(|_, dots| !dots.is_empty());
         self.replaces.extend(other.replaces);
@@ -249,7 +252,7 @@ impl Session {
         self.replaces
             .sort_unstable_by_key(|range| (range.dot, range.after));
         self.replaces.dedup_by_key(|range| range.dot);
-        // Keep or drop each range as a whole. The rest of a range would end in a counter that
+        // Keep or drop each range as a whole, because a partial range would end in a counter that
         // belongs to another key.
         self.replaces
             .retain(|range| !self.removed.contains(range.dot));
@@ -270,7 +273,7 @@ impl Session {
                 older.insert_interval(actor, first, last);
             }
         }
-        // A read that finds an ambiguous value asks only primaries.
+        // A read that finds an ambiguous value queries only primaries.
         self.is_truncated |= !older.is_empty() && !self.hint_holders.is_empty();
         self.removed.subtract(&older);
         older.join(&self.removed_summary);
@@ -280,12 +283,13 @@ impl Session {
             }
         }
         if self.removed.actors() > ACTORS_MAX {
-            (self.removed, self.removed_summary) = Default::default();
+            self.removed = DotSet::default();
+            self.removed_summary = DotSet::default();
             self.is_truncated = true;
         }
     }
 
-    /// The same session without any dots, for a client that has no room for them.
+    /// Returns a copy without any dots, for a client that has no room for them.
     pub(crate) fn truncated(&self) -> Session {
         Session {
             is_truncated: true,
@@ -300,7 +304,7 @@ impl Session {
         self.is_truncated
     }
 
-    /// Whether fallbacks alone must not respond to a read of the session.
+    /// Whether the session's reads need a response from a primary, and not only from fallbacks.
     pub(crate) fn needs_primary(&self) -> bool {
         self.needs_primary
     }
@@ -310,40 +314,51 @@ impl Session {
         &self.hint_holders
     }
 
-    /// Those of these dots that the session may have seen removed, without remembering it.
-    fn ambiguous(&self, dots: &DotSet) -> DotSet {
+    /// Returns the subset of `dots` that may be among the session's summarized removals.
+    fn ambiguous_dots(&self, dots: &DotSet) -> DotSet {
         let mut ambiguous = self.removed_summary.intersection(dots);
         ambiguous.subtract(&self.shown);
         ambiguous.subtract(&self.removed);
         ambiguous
     }
 
-    /// Whether the session cannot tell if it has seen a later state than these [`tracked_dots`].
+    /// Whether the session cannot tell if it has seen a later state than the [`tracked_dots`] in
+    /// `live`.
     pub(crate) fn is_ambiguous_about(&self, live: impl FnOnce() -> DotSet) -> bool {
         self.is_truncated
-            || (!self.removed_summary.is_empty() && !self.ambiguous(&live()).is_empty())
+            || (!self.removed_summary.is_empty() && !self.ambiguous_dots(&live()).is_empty())
     }
 
-    /// The live values of a record whose expiry times are older than the session has seen them.
-    pub(crate) fn outdated_in(&self, record: &Record) -> DotSet {
-        let is_outdated = |dot: Dot, time: ExpiryTime| {
-            let mut seen = self.expiry_times.iter();
-            match seen.find(|(_, dots)| dots.contains(dot)) {
-                Some((seen, _)) => time < *seen,
-                // The session has seen the value without an expiry time.
-                None => time < ExpiryTime::default() && self.shown.contains(dot),
-            }
-        };
-        let live = record.live().iter();
-        let outdated = live.filter(|value| is_outdated(value.range.dot, value.expiry.time()));
-        outdated.map(|value| value.range.dot).collect()
+    /// Returns the live values of a record whose expiry time is older than the one that the session
+    /// has seen.
+    pub(crate) fn values_with_stale_expiry(&self, record: &Record) -> DotSet {
+        record
+            .live()
+            .iter()
+            .filter(|value| self.has_seen_later_expiry(value.range.dot, value.expiry.time()))
+            .map(|value| value.range.dot)
+            .collect()
     }
 
-    /// The context of a write in this session that has none itself. `None` if the session has had
-    /// no response for the key yet, or if concurrent values do not become siblings.
+    fn has_seen_later_expiry(&self, dot: Dot, time: ExpiryTime) -> bool {
+        match self
+            .expiry_times
+            .iter()
+            .find(|(_, dots)| dots.contains(dot))
+        {
+            Some((seen, _)) => time < *seen,
+            // The session may have seen the value without an expiry time.
+            None => time < ExpiryTime::default() && self.shown.contains(dot),
+        }
+    }
+
+    /// Returns the implicit context for a write that supplies none. `None` if the session has not
+    /// had a response for the key yet, or if concurrent values do not become siblings.
     pub(crate) fn context(&self, rules: &'static dyn ValueSemantics) -> Option<CausalContext> {
-        let replaces = || Context::new(self.replaces.iter().copied()).removed();
-        (self.knows_key && rules.properties().has_siblings).then(|| replaces().into())
+        if !self.knows_key || !rules.properties().has_siblings {
+            return None;
+        }
+        Some(Context::new(self.replaces.iter().copied()).removed().into())
     }
 
     /// The minimum timestamp for a write of this session, so that it is later than everything the
@@ -361,14 +376,14 @@ impl Session {
         }
     }
 
-    /// The part of a record that the session may see. Replicas may still show values that the
-    /// session has seen removed.
+    /// Returns the part of a record that the session may see. Replicas may still hold values whose
+    /// removal the session has seen.
     pub(crate) fn without_removed(&self, record: &Record) -> Record {
-        let shown = record
+        let visible = record
             .live()
             .iter()
             .filter(|value| !self.removed.contains(value.range.dot) || is_id_chunk(value));
-        Record::from_parts(shown.cloned().collect(), record.tombstones().clone())
+        Record::from_parts(visible.cloned().collect(), record.tombstones().clone())
     }
 
     /// The session after a read that returned `record` at the time `now_ms`. Everything else that
@@ -386,18 +401,18 @@ impl Session {
             hint_holders: self.hint_holders.clone(),
             ..Session::of(rules, record, now_ms)
         };
-        let mut gone = self.shown.clone();
-        gone.subtract(&session.shown);
-        session.removed.join(&gone);
+        let mut absent = self.shown.clone();
+        absent.subtract(&session.shown);
+        session.removed.join(&absent);
         session.removed.join(&self.removed);
         session.latest_ms = session.latest_ms.max(self.latest_ms);
         session.bound_removals();
         session
     }
 
-    /// Like [`Session::read`], if all primaries have exactly this record. None of them can show a
-    /// removed value any more, so the session needs no removals.
-    pub(crate) fn converged(
+    /// Like [`Session::read`], for when all primaries have exactly this record. None of them can
+    /// return a removed value any more, so the session drops its removals.
+    pub(crate) fn after_converged_read(
         &self,
         rules: &'static dyn ValueSemantics,
         record: &Record,
@@ -412,9 +427,13 @@ impl Session {
         }
     }
 
-    /// The session after a write that made the change `record`, or after a response that showed
-    /// `record`. The record may be incomplete, so nothing that it lacks counts as removed.
-    pub(crate) fn learned(&self, rules: &'static dyn ValueSemantics, record: &Record) -> Session {
+    /// Returns the session after a write with the delta `record`, or after a response that
+    /// contained `record`. The record may be incomplete, so missing values do not count as removed.
+    pub(crate) fn after_observing(
+        &self,
+        rules: &'static dyn ValueSemantics,
+        record: &Record,
+    ) -> Session {
         let mut session = self.clone();
         session.join(Session::of(rules, record, 0));
         session
@@ -456,11 +475,12 @@ mod tests {
     #[test]
     fn a_dot_range_is_replaced_whole_or_not_at_all() {
         let register = quorate_crdt::ValueKind::MultiValue.rules();
-        let begun = Session::default().learned(register, &record(&[range(8, 5), range(9, 8)], &[]));
+        let initial =
+            Session::default().after_observing(register, &record(&[range(8, 5), range(9, 8)], &[]));
         // Another request found the first value gone, without a tombstone.
-        let gone = begun.read(register, &record(&[range(9, 8)], &[]), 0);
-        let mut both = begun.clone();
-        both.join(gone);
+        let after_removal = initial.read(register, &record(&[range(9, 8)], &[]), 0);
+        let mut both = initial.clone();
+        both.join(after_removal);
         let mut last = DotSet::new();
         last.insert(range(9, 8).dot);
         let context = both.context(register);
@@ -479,14 +499,13 @@ mod tests {
     #[test]
     fn a_session_that_only_writes_stays_small() {
         // Each put replaces the one before. The actor writes to other keys in between.
-        let (register, mut session) = (
-            quorate_crdt::ValueKind::MultiValue.rules(),
-            Session::default(),
-        );
+        let register = quorate_crdt::ValueKind::MultiValue.rules();
+        let mut session = Session::default();
         let mut sizes = Vec::new();
         for i in 1..2_000 {
-            let (last, next) = (range(3 * i, 3 * i - 1), range(3 * i + 3, 3 * i + 2));
-            session = session.learned(register, &record(&[next], &[last]));
+            let last = range(3 * i, 3 * i - 1);
+            let next = range(3 * i + 3, 3 * i + 2);
+            session = session.after_observing(register, &record(&[next], &[last]));
             assert_eq!(session.shown, live_dots(&record(&[next], &[])));
             sizes.push(session.encode().len());
         }
@@ -497,7 +516,7 @@ mod tests {
     #[test]
     fn a_session_does_not_grow_with_the_number_of_actors() {
         let register = quorate_crdt::ValueKind::MultiValue.rules();
-        let of_actor = |actor| {
+        let range_of_actor = |actor| {
             DotRange::single(Dot {
                 actor: Actor(actor),
                 counter: 1,
@@ -505,9 +524,9 @@ mod tests {
         };
         let mut session = Session::default();
         for actor in 1..1_000 {
-            session = session.learned(
+            session = session.after_observing(
                 register,
-                &record(&[of_actor(actor + 1)], &[of_actor(actor)]),
+                &record(&[range_of_actor(actor + 1)], &[range_of_actor(actor)]),
             );
             assert!(session.encode().len() < 32 * ACTORS_MAX);
             assert_eq!(session.is_truncated(), actor > ACTORS_MAX as u128);

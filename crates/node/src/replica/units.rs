@@ -1,5 +1,5 @@
-//! The cost model for work on records, in abstract units. Long work is done in slices of a limited
-//! cost.
+//! The cost model for work on records, in abstract units. Long-running work is split into slices of
+//! bounded cost.
 
 use quorate_causal::Record;
 use quorate_crdt::Limits;
@@ -7,7 +7,7 @@ use quorate_protocol::{LIST_VALUE_BYTES_MAX, Rejection, ReplicaReply};
 
 use crate::replica::head::Head;
 
-/// The cost of a seek, in units. One unit is the cost of looking at one record.
+/// The cost of a seek, in units. One unit is the cost of reading one record.
 pub(crate) const SEEK_UNITS: usize = 8;
 
 /// The cost of deleting a row, in the same units. Deleting 512 rows at once blocked a node for 2 to
@@ -22,8 +22,8 @@ pub(crate) const UNIT_BYTES: usize = 4096;
 /// short elements takes much more time than a plain value of the same size.
 const UNIT_ITEMS: usize = 4;
 
-/// The maximum number of items that a request handles in one step, if it has several keys. An item
-/// takes about a microsecond. So a batch or a page costs as much as three sets of the largest size.
+/// The maximum number of items that a multi-key request handles in one step. An item takes about a
+/// microsecond, and the limit equals three sets of the maximum size.
 pub(crate) const STEP_ITEMS_MAX: usize = 30_000;
 
 /// The cost of reading a record, in units, from its encoded form or its head.
@@ -31,35 +31,36 @@ pub(crate) fn cost(record: &[u8]) -> usize {
     if let Some(head) = Head::decode(record) {
         return 1 + (record.len() + head.snapshot_bytes) / UNIT_BYTES + head.entries / UNIT_ITEMS;
     }
-    // A short record has few intervals, and to count them would double the cost of a scan.
+    // Skip counting the few intervals of a short record, which would double the cost of a scan.
     let intervals = match record.len() {
         ..256 => 0,
-        _ => Record::interval_count_of(record),
+        _ => Record::decode_interval_count(record),
     };
-    1 + record.len() / UNIT_BYTES + (Record::count_of(record) + intervals) / UNIT_ITEMS
+    1 + record.len() / UNIT_BYTES + (Record::decode_value_count(record) + intervals) / UNIT_ITEMS
 }
 
-/// The same, from a decoded record.
-pub(crate) fn cost_of(record: &Record) -> usize {
+/// Like [`cost`], for a decoded record.
+pub(crate) fn decoded_cost(record: &Record) -> usize {
     let items = record.live().len() + record.tombstones().interval_count();
     1 + value_bytes(record) / UNIT_BYTES + items / UNIT_ITEMS
 }
 
-/// What a record counts for in a rate limit, in bytes: its key, its values, and 128 bytes for each
-/// unit of its cost. These stand for the overhead of its rows, items and tombstone intervals.
+/// The size of a record for rate limiting, in bytes: its key, its values, and 128 bytes per cost
+/// unit for the overhead of its rows, items and tombstone intervals.
 pub(crate) fn rate_limit_bytes(key: &[u8], record: &Record) -> u64 {
-    (key.len() + value_bytes(record) + 128 * cost_of(record)) as u64
+    (key.len() + value_bytes(record) + 128 * decoded_cost(record)) as u64
 }
 
 /// How much of a page an encoded record fills, in bytes. A record of many small items counts for
 /// more than its size, so that the largest page has about [`STEP_ITEMS_MAX`] items.
 pub(crate) fn page_bytes(record: &[u8]) -> usize {
-    let further_items = Record::count_of(record).saturating_sub(1);
-    let of_items = further_items * (LIST_VALUE_BYTES_MAX / STEP_ITEMS_MAX);
-    record.len().max(of_items)
+    let further_items = Record::decode_value_count(record).saturating_sub(1);
+    let items_bytes = further_items * (LIST_VALUE_BYTES_MAX / STEP_ITEMS_MAX);
+    record.len().max(items_bytes)
 }
 
-/// What the keys of a write have now. A node handles all of them in one step.
+/// The total stored size of a batch's keys. It is limited, because a node processes all of them in
+/// one step.
 #[derive(Debug, Default)]
 pub(crate) struct BatchSize {
     keys: usize,
@@ -71,9 +72,8 @@ impl BatchSize {
     /// Adds the record of the next key.
     ///
     /// # Errors
-    /// A rejection, if several keys have more than `bytes_max` bytes together, or more than
-    /// [`STEP_ITEMS_MAX`] items. A single key is never rejected, so that clients can always delete
-    /// it.
+    /// Rejects a multi-key batch that exceeds `bytes_max` bytes or [`STEP_ITEMS_MAX`] items. A
+    /// single key is never rejected, so that clients can always delete it.
     pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Rejection> {
         self.keys += 1;
         self.bytes += value_bytes(record);
@@ -100,7 +100,7 @@ pub(crate) fn value_bytes(record: &Record) -> usize {
     values.sum()
 }
 
-/// A rejection, as the reply of a job.
+/// Wraps a rejection in a reply.
 pub(crate) fn rejected(rejection: Rejection) -> ReplicaReply {
     ReplicaReply::Rejected(rejection)
 }

@@ -1,4 +1,4 @@
-//! The state of a vnode of this node, except its records.
+//! The in-memory state of a local vnode.
 
 use quorate_causal::DotSet;
 
@@ -7,9 +7,9 @@ use crate::replica::dots::VnodeDots;
 use crate::replica::merkle::hashes::{TreeHashBuilder, VnodeHashes};
 use crate::replica::merkle::sizes::PartitionSize;
 
-/// Everything that a replica has in memory about one vnode. Two lists of work are in [`Replica`],
-/// because background jobs look at them after every input: the vnodes with tombstones, and the
-/// missing-value checks.
+/// A replica's in-memory state for one vnode. Two work queues live in [`Replica`] instead, because
+/// background jobs poll them after every input: the vnodes with tombstones, and the missing-value
+/// checks.
 ///
 /// [`Replica`]: crate::replica::Replica
 #[derive(Debug, Default)]
@@ -19,21 +19,21 @@ pub(super) struct Vnode {
     pub(super) is_incomplete: bool,
     /// Whether the vnode needs no stream, or has finished one. A loss of state resets this.
     pub(super) is_filled: bool,
-    /// The sums of the Merkle tree.
+    /// The inner nodes of the Merkle tree.
     pub(super) hashes: VnodeHashes,
-    /// While the vnode is scrubbed: the sums that the leaves should have, from the records.
+    /// During a scrub, the expected Merkle tree as computed from the records.
     pub(super) record_hashes: Option<TreeHashBuilder>,
     /// The size of the vnode, if it was scrubbed since the start.
     pub(super) size: Option<PartitionSize>,
     pub(super) residual: ResidualTombstoneState,
-    /// The dots that the other replica of an exchange had seen when the exchange began. Only for a
-    /// vnode that recovers or is bootstrapped. See [`Replica::peer_seen`].
+    /// The dots that the exchange partner had seen when the exchange began. Set only for a
+    /// recovering or bootstrapping vnode. See [`Replica::peer_seen`].
     ///
     /// [`Replica::peer_seen`]: crate::replica::Replica::peer_seen
     pub(super) peer_seen: Option<DotSet>,
 }
 
-/// The dots of a vnode, if it was used since the start.
+/// The state of a vnode's dots, which are loaded on first use.
 #[derive(Debug, Default)]
 pub(super) enum DotsLoadState {
     #[default]
@@ -44,8 +44,7 @@ pub(super) enum DotsLoadState {
 }
 
 impl Vnode {
-    /// The dots of the vnode. `None` if it was not used since the start, or if its clock is
-    /// corrupt.
+    /// Returns the vnode's dots, or `None` if they are not loaded or the clock is corrupt.
     pub(super) fn dots(&self) -> Option<&VnodeDots> {
         match &self.dots {
             DotsLoadState::Loaded(dots) => Some(dots),
@@ -53,7 +52,7 @@ impl Vnode {
         }
     }
 
-    /// Like [`Vnode::dots`].
+    /// The mutable version of [`Vnode::dots`].
     pub(super) fn dots_mut(&mut self) -> Option<&mut VnodeDots> {
         match &mut self.dots {
             DotsLoadState::Loaded(dots) => Some(dots),
@@ -61,7 +60,7 @@ impl Vnode {
         }
     }
 
-    /// Whether the vnode may have got rows since the start. Each row comes with a dot.
+    /// Whether the vnode may have gained rows since startup. Every new row comes with a dot.
     pub(super) fn may_have_rows(&self) -> bool {
         self.dots().is_some_and(|dots| !dots.is_empty())
     }

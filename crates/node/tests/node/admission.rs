@@ -53,7 +53,8 @@ impl Model {
         let request = put(KEY, &"v".repeat(self.value_bytes));
         for _ in 0..ms {
             self.now_ms += 1;
-            let (ms, now) = (self.now_ms, Time(self.now_ms * 1_000));
+            let ms = self.now_ms;
+            let now = Time(self.now_ms * 1_000);
             for (client, rate) in rates.into_iter().enumerate() {
                 let demand =
                     RequestCost::of(self.flow(client), &Header::default(), &request).unwrap();
@@ -63,7 +64,8 @@ impl Model {
                     self.outstanding[client] += 1;
                 }
             }
-            for _ in (0..2).filter(|_| !self.stall_ms.contains(&ms)) {
+            let slots = if self.stall_ms.contains(&ms) { 0 } else { 2 };
+            for _ in 0..slots {
                 let is_due = self.admitted.front().is_some_and(|(_, due, _)| *due <= ms);
                 if is_due && self.blocked_until_ms <= ms {
                     let ((client, since), _, permit) = self.admitted.pop_front().unwrap();
@@ -133,7 +135,7 @@ fn a_few_heavy_requests_fill_the_limit() {
 }
 
 #[test]
-fn the_busiest_flow_takes_the_most_time_and_need_not_send_the_most_requests() {
+fn the_busiest_flow_is_chosen_by_time_not_request_count() {
     for (heavy, costs_ms, rates) in [(0, [8, 1], [50, 100]), (1, [1, 8], [100, 50])] {
         let mut model = Model {
             costs_ms,
@@ -162,7 +164,7 @@ fn a_busy_driver_sheds_a_flood_but_not_a_client_with_64_requests() {
 }
 
 #[test]
-fn only_a_greedy_flow_without_backpressure_is_full() {
+fn only_a_greedy_flow_without_backpressure_is_reported_as_full() {
     for prefers_backpressure in [false, true] {
         let mut model = Model {
             begin_pause_ms: 2,
@@ -172,16 +174,22 @@ fn only_a_greedy_flow_without_backpressure_is_full() {
         model.run(300, [2_000, 50]);
         assert!(model.full_flows().is_empty(), "a burst");
         assert!(model.run(3_700, [2_000, 50])[0].shed > 0);
-        let greedy = (!prefers_backpressure).then_some(model.flow(0));
-        assert_eq!(model.full_flows(), Vec::from_iter(greedy));
+        let greedy = if prefers_backpressure {
+            vec![]
+        } else {
+            vec![model.flow(0)]
+        };
+        assert_eq!(model.full_flows(), greedy);
     }
 }
 
 /// All small requests together take less time than one batch.
 #[test]
 fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
-    let (mut admission, now) = (AdmissionController::default(), Time::default());
-    let (large, small) = (8 * MS, MS / 100);
+    let mut admission = AdmissionController::default();
+    let now = Time::default();
+    let large = 8 * MS;
+    let small = MS / 100;
     for (writes, cost, count) in [(33, large, 10), (1, small, 100)] {
         let request = batch(&vec![put(KEY, "v"); writes]);
         let demand = RequestCost::of(Flow::default(), &Header::default(), &request).unwrap();
@@ -217,7 +225,7 @@ fn one_stall_sheds_nothing() {
 }
 
 #[test]
-fn distance_is_no_overload() {
+fn network_latency_is_not_treated_as_overload() {
     let mut model = Model {
         base_latency_ms: 300,
         ..Model::default()

@@ -23,7 +23,7 @@ fn page_of_ada(options: Options) -> Request {
 }
 
 /// All keys of a page, each with one of its values.
-fn shown(response: &Response) -> BTreeSet<(String, String)> {
+fn listed_entries(response: &Response) -> BTreeSet<(String, String)> {
     let listing = response.listing();
     let items = listing.keys.iter().zip(&listing.contents);
     let values = items.flat_map(|(key, content)| {
@@ -52,8 +52,8 @@ fn read_during_batches(
         c.store(0, put(key, "old").with(w(3)));
     }
     let seen = c.call(0, get("ada/4")).context();
-    let deletes = delete("ada/4").having_seen(&seen);
-    let adds = |key: &str, value: &str| put(key, value).keeping_all();
+    let deletes = delete("ada/4").with_context(&seen);
+    let adds = |key: &str, value: &str| put(key, value).with_empty_context();
     let mut second = Some(batch(&[adds("ada/1", "b"), adds("ada/3", "b"), deletes]));
     let read = c.submit(reader, page_of_ada(options));
     // Nodes that are not asked do not matter.
@@ -74,7 +74,7 @@ fn read_during_batches(
             c.submit(1, second);
         }
     }
-    let page = shown(c.response(read));
+    let page = listed_entries(c.response(read));
     let has = |key: &str, value: &str| page.contains(&(key.to_owned(), value.to_owned()));
     let first = [has("ada/1", "a"), has("ada/2", "a")];
     let second = [has("ada/1", "b"), has("ada/3", "b"), !has("ada/4", "old")];
@@ -88,7 +88,7 @@ fn read_during_batches(
 
 #[test]
 #[ignore = "slow"]
-fn a_page_shows_each_batch_as_a_whole_in_every_order_of_messages() {
+fn a_page_shows_batches_atomically_in_every_message_order() {
     let mut orders = 0;
     for reader in 0..3 {
         let mut choices = Vec::<(usize, usize)>::new();
@@ -122,7 +122,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn a_page_of_all_replicas_shows_each_batch_as_a_whole(
+    fn a_page_read_from_all_replicas_shows_batches_atomically(
         reader in 0..3_usize,
         choices in proptest::collection::vec(any::<prop::sample::Index>(), 40),
     ) {
@@ -146,7 +146,7 @@ fn a_page_ends_early_if_its_group_changes_during_the_scan() {
     let listing = c.wait_for(read).listing();
     assert!(listing.keys.len() < 60 && listing.next == listing.keys.last().cloned());
     // If nothing changes meanwhile, the page is complete.
-    let all = shown(&c.call_and_wait(0, page_of_ada(r(1))));
+    let all = listed_entries(&c.call_and_wait(0, page_of_ada(r(1))));
     assert_eq!(all.len(), 60);
     assert!(
         all.contains(&(key(0), "new".to_owned())) && all.contains(&(key(59), "new".to_owned()))
@@ -155,7 +155,7 @@ fn a_page_ends_early_if_its_group_changes_during_the_scan() {
 
 /// The scan of all partitions pauses within the group. A batch arrives before it continues.
 #[test]
-fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
+fn a_page_of_the_whole_bucket_shows_batches_atomically() {
     let mut were_cut = 0;
     for slices in 0..40 {
         let mut c = with_slices_of(10);
@@ -171,7 +171,7 @@ fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
             c.pass(MS);
         }
         c.submit(0, batch(&[put("ada/1", "new"), put("ada/4", "new")]));
-        let page = shown(&c.wait_for(read));
+        let page = listed_entries(&c.wait_for(read));
         let has = |key: &str, value: &str| page.contains(&(key.to_owned(), value.to_owned()));
         assert!(!(has("ada/1", "old") && has("ada/4", "new")), "{page:?}");
         were_cut += usize::from(page.len() < 4);
@@ -219,21 +219,25 @@ fn a_page_shows_no_deleted_value_that_arrives_between_its_scans() {
     let read = c.submit(2, page_of_ada(r(2)));
     late.into_iter().for_each(|e| c.arrive(e));
     let expected = ("ada/1".to_owned(), "v".to_owned());
-    assert_eq!(shown(&c.wait_for(read)), [expected].into());
+    assert_eq!(listed_entries(&c.wait_for(read)), [expected].into());
 }
 
 /// A read finds that n1 lacks a value, because the batch with this value is still on its way to n1.
 #[test]
-fn read_repair_does_not_divide_a_batch() {
+fn read_repair_preserves_batch_atomicity() {
     let mut c = with_slices_of(512);
     c.submit(0, batch(&[put("ada/1", "v"), put("ada/2", "v")]));
     let late = c.hold(is_merge);
     for _ in 0..2 {
         assert_eq!(c.read(1, get("ada/1").with(r(3))), ["v"]);
     }
-    assert_eq!(c.counted(1, "ReadRepair"), 2, "one for n1, and one for n2");
+    assert_eq!(
+        c.event_count(1, "ReadRepair"),
+        2,
+        "one for n1, and one for n2"
+    );
     let page = c.submit(1, page_of_ada(r(1)));
-    assert_eq!(shown(&c.wait_for(page)).len(), 0);
+    assert_eq!(listed_entries(&c.wait_for(page)).len(), 0);
     // If the batch never arrives, the repair does, a second later.
     drop(late);
     c.pass(SECOND);

@@ -33,8 +33,10 @@ fn requests(c: &Cluster) -> Vec<Request> {
 /// Returns these numbers.
 #[track_caller]
 fn failing(c: &mut Cluster) -> [u16; 2] {
-    let mut outages = availability(c).outages.into_iter();
-    let outage = outages.find(|outage| outage.buckets == [BUCKET]);
+    let outage = availability(c)
+        .outages
+        .into_iter()
+        .find(|outage| outage.buckets == [BUCKET]);
     let predicted = outage.map_or([0; 2], |o| [o.failing_reads, o.failing_writes]);
     let mut failed = [0; 2];
     let mut callers = Vec::new();

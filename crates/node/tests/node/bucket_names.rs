@@ -33,7 +33,7 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
         for at in 0..4 {
             let rejection = c.rejected(at, request.clone());
             assert_matches!(rejection, Rejection::PermissionDenied(_));
-            assert_says(&rejection, "is reserved");
+            assert_contains(&rejection, "is reserved");
         }
     }
     for at in 0..4 {
@@ -97,13 +97,13 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
     assert_matches!(last, Response::Bucket(_));
     let rejected = create(&mut c, "junk-b", &["junk*"]);
     let words = rejected.rejection().to_string();
-    assert_says(&words, "(buckets junk*)");
-    assert_says(&words, "such as 'junk-1'");
+    assert_contains(&words, "(buckets junk*)");
+    assert_contains(&words, "such as 'junk-1'");
     // The limits of a token and of its gateway both apply.
     for credentials in [["junk*", "junk-b"], ["junk-b", "junk*"], ["junk*", ""]] {
         let rejected = create(&mut c, "junk-b", &credentials);
-        assert_says(
-            &rejected.why(Rejection::InvalidArgument),
+        assert_contains(
+            &rejected.rejection_message(Rejection::InvalidArgument),
             "limit of 1000 bucket",
         );
     }
@@ -164,7 +164,7 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
     let create = |name| bucket(name, BucketAction::Create(PropertyChanges::default()));
     let words = c.rejected(0, create("new"));
-    assert_says(&words, "dropped names, such as 'junk-0'");
+    assert_contains(&words, "dropped names, such as 'junk-0'");
     assert_matches!(c.call(0, create("junk-0")), Response::Bucket(_));
     // If all buckets are in use, the error suggests key prefixes instead.
     let used = |i: usize| BucketEntry {
@@ -173,5 +173,5 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
         ..dropped(i)
     };
     learn(&mut c, (0..BUCKETS_MAX).map(used));
-    assert_says(&c.rejected(0, create("new")), "use key prefixes");
+    assert_contains(&c.rejected(0, create("new")), "use key prefixes");
 }

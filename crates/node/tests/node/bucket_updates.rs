@@ -59,7 +59,7 @@ fn partitioned_after(actions: impl IntoIterator<Item = BucketAction>) -> Cluster
 }
 
 #[test]
-fn updates_are_rejected_on_both_sides() {
+fn updates_are_rejected_on_both_sides_of_a_partition() {
     for action in [BucketAction::Update, BucketAction::Set] {
         let mut c = partitioned_after([BucketAction::Create(with_ttl())]);
         let w_one = properties(|p| p.w = Some(Quorum::Count(1)));

@@ -49,7 +49,7 @@ fn a_created_bucket_has_its_properties_on_every_node() {
     c.close_links(1);
     c.close_links(2);
     let one = c.submit(0, get("k"));
-    assert_eq!(c.shown(one), ["v"]);
+    assert_eq!(c.returned_values(one), ["v"]);
     let rejected = c.rejected_immediately(0, get("k").with(r(2)));
     assert_matches!(rejected, Rejection::Unavailable { .. });
 }
@@ -67,18 +67,26 @@ fn invalid_bucket_changes_are_rejected_and_change_nothing() {
         (with_r(0), "r=0"),
         (properties(|p| p.max_siblings = Some(0)), "max_siblings=0"),
     ] {
-        assert_says(
-            &c.call(2, update(changes)).why(Rejection::InvalidArgument),
+        assert_contains(
+            &c.call(2, update(changes))
+                .rejection_message(Rejection::InvalidArgument),
             says,
         );
     }
     let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
     let moved = c.call(2, update(elsewhere.clone()));
-    assert_says(&moved.why(Rejection::Conflict), "belongs to 'default'");
+    assert_contains(
+        &moved.rejection_message(Rejection::Conflict),
+        "belongs to 'default'",
+    );
     let wide = properties(|p| p.n = Some(4));
     for (changes, says) in [(elsewhere, "unknown region 'mars'"), (wide, "n=4")] {
         let request = bucket("other", BucketAction::Create(changes));
-        assert_says(&c.call(0, request).why(Rejection::InvalidArgument), says);
+        assert_contains(
+            &c.call(0, request)
+                .rejection_message(Rejection::InvalidArgument),
+            says,
+        );
     }
     for at in 0..3 {
         assert_eq!(c.manage(at, BucketAction::Show), created.bucket());
@@ -279,7 +287,7 @@ fn contexts_of_an_old_generation_are_rejected() {
     c.store(0, put("k", "old"));
     let context = c.call(0, get("k")).context();
     c.call(0, drop_bucket());
-    let rejected = c.rejected(0, put("k", "new").having_seen(&context));
+    let rejected = c.rejected(0, put("k", "new").with_context(&context));
     assert_matches!(rejected, Rejection::BadContext(_));
 }
 
@@ -391,7 +399,7 @@ fn a_new_keyspace_needs_an_empty_bucket() {
     let created = c.call_and_wait(0, create(two.clone())).bucket();
     assert!(created.n == 2 && created.generation > 0);
     c.store(0, put("k", "v"));
-    let holders = (0..5).filter(|at| !c.has_nothing(*at, "k"));
+    let holders = (0..5).filter(|at| !c.has_no_record(*at, "k"));
     assert_eq!(holders.count(), 2);
     for at in 0..5 {
         assert_eq!(c.read(at, get("k")), ["v"], "n{at}");
@@ -431,7 +439,7 @@ fn a_node_with_a_failed_disk_reads_only_known_generations() {
     c.call(0, bucket("another", BucketAction::Drop));
     c.close_links(1);
     let read = c.submit(1, get("k").with(r(1)));
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     c.open_links(1);
     c.call(0, drop_bucket());
     c.close_links(1);

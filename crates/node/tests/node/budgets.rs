@@ -39,7 +39,7 @@ fn fill(c: &mut Cluster, number: usize) {
 }
 
 /// The response to a request, and how many bytes its coordinator has read from the disk for it.
-fn counted(c: &mut Cluster, request: Request) -> (Response, u64) {
+fn call_and_measure(c: &mut Cluster, request: Request) -> (Response, u64) {
     let before = c.disks[0].read_bytes();
     let response = c.quietly(|c| c.call_and_wait(0, request));
     (response, c.disks[0].read_bytes() - before)
@@ -57,8 +57,8 @@ fn a_batch_of_many_large_sets_is_rejected_before_it_reads_all_of_them() {
     // A removal reads its keys from a quorum first, and an addition does not.
     for write in [elements(&["new"], &[]), elements(&[], &["0"])] {
         let [few, many] = [24, 48].map(|sets| {
-            let (response, bytes) = counted(&mut c, all_of(sets, &write));
-            assert_says(&response.rejection(), "30000 elements and fields");
+            let (response, bytes) = call_and_measure(&mut c, all_of(sets, &write));
+            assert_contains(&response.rejection(), "30000 elements and fields");
             bytes
         });
         assert_eq!(few, many);
@@ -94,7 +94,9 @@ fn page(c: &mut Cluster, prefix: &str, values: bool, after: Option<String>) -> L
         after,
         ..list(prefix, 1_000)
     };
-    counted(c, Request::List(list).with(r(3))).0.listing()
+    call_and_measure(c, Request::List(list).with(r(3)))
+        .0
+        .listing()
 }
 
 #[test]
@@ -103,7 +105,8 @@ fn a_page_of_large_sets_ends_early() {
     for sets in [6, 12] {
         let mut c = large_sets(sets);
         for prefix in ["", "ada/"] {
-            let (mut keys, mut after) = (Vec::new(), None);
+            let mut keys = Vec::new();
+            let mut after = None;
             loop {
                 let page = page(&mut c, prefix, true, after);
                 assert!(page.keys.len() <= 4, "{:?}", page.keys);

@@ -19,7 +19,7 @@ const THREE_AND_TWO: [&str; 5] = ["eu", "eu", "eu", "us", "us"];
 fn with_compared_clocks(nodes: usize, kind: BucketKind) -> Cluster {
     let mut c = Cluster::at_rest(nodes, no_maintenance());
     c.create_with_kind(kind);
-    c.rested()
+    c.warmed_up()
 }
 
 /// Asserts that the node rejects the request because of its clock, and that the error contains
@@ -29,7 +29,7 @@ fn rejected(c: &mut Cluster, at: usize, request: Request, fault: &str) {
     let rejection = c.rejected(at, request);
     assert_matches!(rejection, Rejection::ClockSkew(_));
     assert!(rejection.may_succeed_elsewhere());
-    assert_says(&rejection, fault);
+    assert_contains(&rejection, fault);
     assert_eq!(rejection.default_hint(), Some("check NTP"));
 }
 
@@ -60,9 +60,9 @@ fn a_node_with_a_wrong_clock_rejects_lww_writes() {
 #[test]
 fn a_wrong_clock_sets_no_expiries_and_expires_nothing_early() {
     let mut c = with_compared_clocks(3, BucketKind::MultiValue);
-    c.store(2, lasting_ttl(put(KEY, "a minute")));
+    c.store(2, with_test_ttl(put(KEY, "a minute")));
     c.set_clock(2, YEAR_MS);
-    rejected(&mut c, 2, lasting_ttl(put("other", "v")), "n2's clock");
+    rejected(&mut c, 2, with_test_ttl(put("other", "v")), "n2's clock");
     // By the other nodes' clocks, the value has not expired. So it is shown and its record is kept.
     assert_eq!(c.read(2, get(KEY)), ["a minute"]);
     assert!(!c.record(2, KEY).is_empty());
@@ -77,7 +77,7 @@ fn a_restarted_node_with_a_wrong_clock_deletes_no_data() {
     for others in [&[YEAR_MS][..], &[2 * YEAR_MS, -YEAR_MS]] {
         let mut c = with_compared_clocks(4, BucketKind::MultiValue);
         let large = "v".repeat(1_000);
-        c.store(0, lasting_ttl(put(KEY, &large)).with(w(3)));
+        c.store(0, with_test_ttl(put(KEY, &large)).with(w(3)));
         let replica = c.replicas(KEY)[0];
         (0..4).for_each(|at| c.disconnect(at));
         c.restart(replica, usize::MAX);
@@ -193,11 +193,13 @@ fn cut_off(c: &mut Cluster, nodes: Range<usize>) {
 /// The nodes that refuse to store a time.
 fn rejecting(c: &Cluster) -> Vec<usize> {
     let nodes = 0..c.nodes.len();
-    Vec::from_iter(nodes.filter(|at| c.nodes[*at].inspect().clock_fault().is_some()))
+    nodes
+        .filter(|at| c.nodes[*at].inspect().clock_fault().is_some())
+        .collect()
 }
 
 #[test]
-fn a_region_goes_on_once_the_region_with_other_clocks_has_stopped() {
+fn a_region_resumes_once_the_region_with_disagreeing_clocks_stops() {
     let mut c = Cluster::for_redis(&EU_AND_US);
     set_ahead(&mut c, 3..6, HOUR_MS);
     let fault = "behind the clocks in region us (no majority)";
@@ -219,27 +221,27 @@ fn the_status_names_both_regions_whose_clocks_disagree() {
     warnings.retain(|warning| matches!(warning.code, ClockSkew | ClockFault | RegionClockConflict));
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert_eq!(warnings[0].code, RegionClockConflict);
-    assert_says(&warnings[0].message, "region us is 1h");
-    assert_says(&warnings[0].message, "ahead of region eu");
+    assert_contains(&warnings[0].message, "region us is 1h");
+    assert_contains(&warnings[0].message, "ahead of region eu");
 }
 
 /// Each of the other nodes is stopped after its clock has gone wrong.
 #[test]
-fn a_right_clock_stays_right_while_its_node_is_alone() {
+fn a_correct_clock_stays_trusted_while_its_node_is_isolated() {
     for nodes in [2, 3] {
         let mut c = with_compared_clocks(nodes, BucketKind::Lww);
         for other in 1..nodes {
             set_ahead(&mut c, other..other + 1, YEAR_MS);
             c.disconnect(other);
         }
-        c.store(0, put(KEY, "v").with(alone()));
-        assert_eq!(rejecting(&c), Vec::from_iter(1..nodes));
+        c.store(0, put(KEY, "v").with(single_replica()));
+        assert_eq!(rejecting(&c), (1..nodes).collect::<Vec<_>>());
     }
 }
 
 /// The connections to the nodes that agree close first.
 #[test]
-fn a_right_clock_stays_right_in_whichever_order_its_peers_go() {
+fn a_correct_clock_stays_trusted_in_any_order_of_peer_failures() {
     let mut c = Cluster::for_redis(&THREE_AND_TWO);
     set_ahead(&mut c, 3..5, HOUR_MS);
     for other in 1..5 {
@@ -250,14 +252,19 @@ fn a_right_clock_stays_right_in_whichever_order_its_peers_go() {
 }
 
 #[test]
-fn a_clock_that_jumps_while_its_node_is_alone_is_wrong() {
+fn a_clock_that_jumps_on_an_isolated_node_is_distrusted() {
     for nodes in [2, 3] {
         let mut c = with_compared_clocks(nodes, BucketKind::Lww);
         c.disconnect(0);
         c.set_clock(0, YEAR_MS);
-        rejected(&mut c, 0, put(KEY, "v").with(alone()), "365d ahead");
+        rejected(
+            &mut c,
+            0,
+            put(KEY, "v").with(single_replica()),
+            "365d ahead",
+        );
         c.set_clock(0, 0);
-        c.store(0, put(KEY, "v").with(alone()));
+        c.store(0, put(KEY, "v").with(single_replica()));
     }
 }
 
@@ -347,7 +354,7 @@ fn the_clocks_of_idle_peers_count_while_they_are_up() {
 fn half_of_all_clocks_are_too_few_to_delete_expired_data() {
     let mut c = Cluster::at_rest_in(&EU_AND_US, with_gc());
     set_ahead(&mut c, 0..6, 0);
-    c.store(0, lasting_ttl(put(KEY, &"v".repeat(1_000))));
+    c.store(0, with_test_ttl(put(KEY, &"v".repeat(1_000))));
     set_ahead(&mut c, 3..6, YEAR_MS);
     cut_off(&mut c, 3..6);
     set_ahead(&mut c, 3..6, YEAR_MS);
@@ -361,12 +368,12 @@ fn a_put_removes_no_unseen_sibling_unless_most_clocks_agree() {
     for is_cut_off in [false, true] {
         let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
         set_ahead(&mut c, 0..6, 0);
-        c.store(0, lasting_ttl(put(KEY, "a minute")));
+        c.store(0, with_test_ttl(put(KEY, "a minute")));
         set_ahead(&mut c, 3..6, HOUR_MS);
         if is_cut_off {
             cut_off(&mut c, 3..6);
         }
-        c.store(3, put(KEY, "new").keeping_all());
+        c.store(3, put(KEY, "new").with_empty_context());
         assert_eq!(c.record(3, KEY).live().len(), 2);
     }
 }
@@ -436,7 +443,7 @@ fn a_fallback_stores_a_hint_after_a_corrected_jump() {
 #[test]
 fn lww_values_can_be_changed_after_a_corrected_jump() {
     let mut c = with_compared_clocks(3, BucketKind::Lww);
-    during_a_jump(&mut c, |c| _ = c.store(0, lasting_ttl(put(KEY, "ahead"))));
+    during_a_jump(&mut c, |c| _ = c.store(0, with_test_ttl(put(KEY, "ahead"))));
     let response = c.call(1, expire(ExpirySpec::Ms(ms(TTL))).with(w(3)));
     assert_matches!(response, Response::Keys(_));
     assert_eq!(c.expiry(2, 3), Some(Some(c.now_ms() + ms(TTL))));

@@ -22,7 +22,7 @@ fn if_dots(request: Request, dots: &[String]) -> Request {
 /// The reason why a conditional write was rejected.
 #[track_caller]
 fn failed(response: &Response) -> String {
-    response.why(Rejection::ConditionFailed)
+    response.rejection_message(Rejection::ConditionFailed)
 }
 
 #[test]
@@ -47,14 +47,14 @@ fn if_absent_creates_once() {
 fn if_present_replaces_all_values_and_creates_none() {
     let mut c = Cluster::of(3);
     let nothing = c.call(0, if_present(put("k", "v")));
-    assert_says(&failed(&nothing), "does not exist");
+    assert_contains(&failed(&nothing), "does not exist");
     for value in ["one", "two"] {
         c.store(0, put("k", value));
     }
     c.store(1, if_present(put("k", "all")));
     assert_eq!(c.read_all("k"), ["all"]);
     c.change(2, if_present(delete("k")));
-    assert_says(
+    assert_contains(
         &failed(&c.call(2, if_present(delete("k")))),
         "does not exist",
     );
@@ -71,12 +71,12 @@ fn a_condition_on_a_dot_replaces_only_that_value() {
     // After the value was replaced, the condition fails for puts and for deletes.
     for stale in [put("k", "third"), delete("k")] {
         let why = failed(&c.call(0, if_dots(stale, &first)));
-        assert_says(&why, "version mismatch");
+        assert_contains(&why, "version mismatch");
     }
     assert_eq!(c.read_all("k"), ["second"]);
 
     // The condition fails if the key has siblings, even if it names all of them.
-    c.store(0, put("k", "sibling").keeping_all());
+    c.store(0, put("k", "sibling").with_empty_context());
     let both = c.call(1, get("k").with(r(3))).dots();
     assert_eq!(both.len(), 2);
     let why = failed(&c.call(0, if_dots(put("k", "third"), &both)));
@@ -88,7 +88,7 @@ fn a_condition_on_a_dot_replaces_only_that_value() {
     // The condition also fails if the value was deleted.
     c.store(0, delete("k"));
     let gone = c.call(0, if_dots(delete("k"), &both));
-    assert_says(&failed(&gone), "no longer exists");
+    assert_contains(&failed(&gone), "no longer exists");
     assert!(c.read_all("k").is_empty());
 }
 
@@ -97,11 +97,11 @@ fn a_stale_replica_does_not_make_a_condition_hold() {
     // The coordinator has missed the put. It must not decide from its own replica alone.
     for coordinator in 0..3 {
         let mut c = Cluster::of(3);
-        let d = foreign(1);
+        let d = foreign_dot(1);
         c.store_record((coordinator + 1) % 3, "k", &record_with(&[(d, "v")], &[]));
         c.store_record((coordinator + 2) % 3, "k", &record_with(&[(d, "v")], &[]));
         let create = c.call(coordinator, if_absent(put("k", "mine")));
-        assert_says(&failed(&create), "already exists");
+        assert_contains(&failed(&create), "already exists");
         c.store(coordinator, if_dots(put("k", "mine"), &[d.to_string()]));
         assert_eq!(c.read_all("k"), ["mine"]);
     }
@@ -114,7 +114,7 @@ fn a_conditional_put_carries_the_removals_that_it_has_read() {
     // value would return beside the new one.
     for coordinator in [0, 1] {
         let mut c = Cluster::of(3);
-        let d = foreign(1);
+        let d = foreign_dot(1);
         c.store_record_on(0..3, "k", &record_with(&[(d, "old")], &[]));
         let removal = c.merge(1, "k", &record_with(&[], &[d]));
         c.inject(2, 1, removal);
@@ -143,17 +143,17 @@ fn a_conditional_put_carries_the_removals_that_it_has_read() {
 }
 
 #[test]
-fn a_context_beside_a_condition_removes_its_values_too() {
+fn a_conditional_write_also_removes_the_values_in_its_context() {
     let mut c = Cluster::of(3);
     let seen = c.call(0, put("k", "old")).context();
     let dot = c.first_dot(0, "k");
     // The old value is only on n2, which the write does not ask.
     c.store_record_on([0, 1], "k", &record_with(&[], &[dot]));
-    c.store(0, if_absent(put("k", "new").having_seen(&seen)).with(r(1)));
+    c.store(0, if_absent(put("k", "new").with_context(&seen)).with(r(1)));
     assert_eq!(c.read_all("k"), ["new"]);
 
     // A context of another key is rejected before any read, regardless of the condition.
-    let forged = if_present(put("other", "v").having_seen(&seen));
+    let forged = if_present(put("other", "v").with_context(&seen));
     assert_matches!(c.rejected_immediately(0, forged), Rejection::BadContext(_));
     assert!(c.wire.is_empty());
 }
@@ -175,7 +175,7 @@ fn a_conditional_write_without_a_write_quorum_is_not_started() {
 }
 
 #[test]
-fn a_write_that_fails_while_it_reads_has_a_known_outcome() {
+fn a_write_whose_pre_read_fails_has_a_known_outcome() {
     let mut c = Cluster::of(3);
     let replicas = c.replicas("k");
     let first = replicas[0];
@@ -211,7 +211,7 @@ fn a_forwarded_write_is_not_retried_if_its_condition_fails() {
     let key = c.key_not_on(0);
     c.store(0, put(&key, "there").with(w(3)));
     let create = c.call(0, if_absent(put(&key, "mine")));
-    assert_says(&failed(&create), "already exists");
+    assert_contains(&failed(&create), "already exists");
     let replace = if_dots(put(&key, "mine"), &c.call(0, get(&key)).dots());
     c.store(0, replace);
 }
@@ -224,7 +224,7 @@ fn a_conditional_put_can_return_the_value() {
     assert_eq!(create.values(), ["v"]);
     let own = c.first_dot(0, "k");
     let context = create.context();
-    assert_eq!(c.opened("k", &context), DotSet::from_iter([own]));
+    assert_eq!(c.context_dots("k", &context), DotSet::from_iter([own]));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn a_condition_is_checked_again_in_a_new_generation() {
     let (response, explanation) = c.call(first, replace.clone().explained()).explained();
     assert_matches!(response.rejection(), Rejection::BucketChanged(_));
     assert!(explanation.replicas.iter().any(|r| !r.steps.is_empty()));
-    assert_says(&failed(&c.call(first, replace)), "no longer exists");
+    assert_contains(&failed(&c.call(first, replace)), "no longer exists");
     assert!(c.read_all("k").is_empty());
     c.store(first, if_absent(put("k", "new")));
     assert_eq!(c.read_all("k"), ["new"]);
@@ -278,7 +278,7 @@ fn if_unchanged_replaces_only_what_the_client_has_read() {
     let mut c = Cluster::of(3);
     let unchanged = |value, context| {
         let put = put("k", value).on_condition(Condition::Unchanged);
-        put.having_seen(context)
+        put.with_context(context)
     };
     c.store(0, put("k", "a"));
     let seen = c.call(0, get("k")).context();
@@ -304,7 +304,7 @@ fn if_unchanged_compares_a_crdt_with_what_the_client_has_read() {
         let mut c = Cluster::of_kind(3, kind);
         let read = |c: &mut Cluster, at| c.call(at, get(KEY)).crdt().context;
         let unchanged = |request: Request, seen| {
-            let request = request.having_seen(seen);
+            let request = request.with_context(seen);
             request.on_condition(Condition::Unchanged)
         };
         c.change(0, change(1));
@@ -332,7 +332,7 @@ fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
     let read = c.call(1, get(KEY)).crdt();
     let add = |again| {
         increment_with_id(2, "sale 1", again)
-            .having_seen(&read.context)
+            .with_context(&read.context)
             .on_condition(Condition::Unchanged)
     };
     for (at, again) in [(0, false), (1, true), (2, true)] {
@@ -354,9 +354,9 @@ fn a_stale_coordinator_of_an_lww_bucket_finds_out_that_a_value_has_changed() {
     c.wire.clear();
     assert!(c.is_written(second));
     let replace = put(KEY, "three")
-        .having_seen(&seen)
+        .with_context(&seen)
         .on_condition(Condition::Unchanged);
-    assert_says(&failed(&c.call(first, replace)), "has changed");
+    assert_contains(&failed(&c.call(first, replace)), "has changed");
     let values = c.call(first, get(KEY).with(r(3))).siblings();
     assert_eq!(values[0].value.data, "two");
 }
@@ -366,9 +366,9 @@ fn a_write_that_changes_nothing_creates_no_bucket() {
     let mut c = Cluster::of(3);
     let of_unknown = |request: Request| request.in_bucket("unknown");
     let named = if_dots(put("k", "v"), &["a1b2c3d4:1".to_owned()]);
-    assert_says(&failed(&c.call(0, of_unknown(named))), "no longer exists");
+    assert_contains(&failed(&c.call(0, of_unknown(named))), "no longer exists");
     c.change(1, of_unknown(if_absent(delete("k"))));
-    c.change(2, of_unknown(delete("k").keeping_all()));
+    c.change(2, of_unknown(delete("k").with_empty_context()));
     for node in &c.nodes {
         assert!(
             node.inspect()

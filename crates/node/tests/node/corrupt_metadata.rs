@@ -24,7 +24,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
 
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert!(c.dot_clock(2).contains(live) && !c.dot_clock(2).contains(removed));
     assert!(c.nodes[2].inspect().incomplete_vnodes() > 0);
     assert_eq!(c.dot_status(2, 0, removed), Some(DotStatus::Unknown));
@@ -40,7 +40,7 @@ fn a_corrupt_clock_is_rebuilt_and_its_vnode_recovers() {
     // The new clock is on disk, so the loss is not reported again.
     c.reboot(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
@@ -82,7 +82,10 @@ fn a_fallback_replaces_a_replica_without_a_clock() {
     c.corrupt_clock(primaries[2]);
     c.reconnect(primaries[2]);
     assert_eq!(c.hints(fallback), 0);
-    c.store(primaries[0], put(KEY, "new").keeping_all().with(w(3)));
+    c.store(
+        primaries[0],
+        put(KEY, "new").with_empty_context().with(w(3)),
+    );
     assert_eq!(c.hints(fallback), 1);
     c.run_for(10 * SECOND);
     assert_eq!(c.hints(fallback), 0);
@@ -104,18 +107,18 @@ fn a_corrupt_merkle_tree_entry_is_rewritten() {
         c.corrupt(2, Family::Trees, KEY);
         if verified {
             c.run_for(7 * SECOND);
-            assert!(c.counted(2, "VnodeScrubbed") >= 8);
+            assert!(c.event_count(2, "VnodeScrubbed") >= 8);
         } else {
             // The tree in memory is intact. The node reads the corrupt entry after a restart.
             c.reboot(2);
             c.run_for(2 * SECOND);
         }
-        assert_eq!(c.counted(2, "CorruptionDetected"), 1);
-        assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
-        assert_eq!(c.counted(2, "ExchangeInterrupted"), 0);
+        assert_eq!(c.event_count(2, "CorruptionDetected"), 1);
+        assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
+        assert_eq!(c.event_count(2, "ExchangeInterrupted"), 0);
         c.reboot(2);
         c.run_for(2 * SECOND);
-        assert_eq!(c.counted(2, "CorruptionDetected"), 1);
+        assert_eq!(c.event_count(2, "CorruptionDetected"), 1);
         assert_eq!(c.live(2, KEY), ["v"]);
     }
 }
@@ -130,6 +133,6 @@ fn a_corrupt_merkle_tree_entry_reveals_a_lost_record() {
     c.corrupt(2, Family::Trees, KEY);
     c.reboot(2);
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
 }

@@ -22,7 +22,7 @@ fn during_repair() -> Cluster {
     while c.now < until && c.in_flight(brings_records) < 2 {
         c.run_without(SECOND / 100, brings_records);
     }
-    assert_eq!(c.counted(2, "CorruptionDetected"), 1);
+    assert_eq!(c.event_count(2, "CorruptionDetected"), 1);
     assert_eq!(c.wire.len(), 2);
     c
 }
@@ -35,7 +35,7 @@ fn a_write_during_the_repair_of_its_key_survives() {
     assert!(c.is_written(write));
     c.wire.retain(|e| !is_merge(e));
     c.settle();
-    assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
     assert_eq!(sorted(c.live(2, KEY)), ["new", "v"]);
     assert_eq!(c.read(2, get(KEY).with(r(1))).len(), 2);
 }
@@ -46,12 +46,12 @@ fn a_delete_during_the_repair_of_its_key_survives() {
     let read = c.submit(0, get(KEY).with(r(1)));
     c.settle_without(brings_records);
     let seen = c.response(read).context();
-    let removal = c.submit(2, delete(KEY).having_seen(&seen).with(w(1)));
+    let removal = c.submit(2, delete(KEY).with_context(&seen).with(w(1)));
     c.settle_without(|e| brings_records(e) || is_merge(e));
     assert_eq!(c.response_to(removal), Some(&changed()));
     c.wire.retain(|e| !is_merge(e));
     c.settle();
-    assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
     assert!(c.live(2, KEY).is_empty());
 }
 
@@ -63,7 +63,8 @@ fn a_corrupt_record_is_also_repaired_from_hints() {
     let mut c = Cluster::at_rest(4, no_maintenance());
     let key = c.key_not_on(3);
     let replicas = c.replicas(&key);
-    let (victim, others) = (replicas[0], &replicas[1..]);
+    let victim = replicas[0];
+    let others = &replicas[1..];
     others.iter().for_each(|at| c.disconnect(*at));
     c.store(victim, put(&key, "v").with(w(2)));
     assert!(c.hints(3) > 0);
@@ -71,7 +72,7 @@ fn a_corrupt_record_is_also_repaired_from_hints() {
     others.iter().for_each(|at| c.reconnect(*at));
     c.submit(victim, get(&key).with(r(1)));
     c.run_without(SECOND, is_merge);
-    assert_eq!(c.counted(victim, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(victim, "CorruptionRepaired"), 1);
     assert_eq!(c.live(victim, &key), ["v"]);
 }
 
@@ -81,20 +82,22 @@ fn a_repair_restores_no_deleted_value_from_a_hint() {
     let mut c = Cluster::at_rest(4, with_gc());
     let key = c.key_not_on(3);
     let replicas = c.replicas(&key);
-    let (victim, other, third) = (replicas[0], replicas[1], replicas[2]);
+    let victim = replicas[0];
+    let other = replicas[1];
+    let third = replicas[2];
     c.disconnect(other);
     let is_final_sync = |e: &Envelope| e.from == 3 && is_merge(e);
     let seen = c.call(victim, put(&key, "old").with(w(3))).context();
     assert!(c.hints(3) > 0);
     c.reconnect(other);
     c.run_without(SECOND, is_final_sync);
-    c.submit(victim, put(&key, "new").having_seen(&seen).with(w(3)));
+    c.submit(victim, put(&key, "new").with_context(&seen).with(w(3)));
     // The tombstones are purged.
     c.run_without(3 * SECOND, is_final_sync);
     c.corrupt(victim, Family::Records, &key);
     c.submit(victim, get(&key).with(r(1)));
     c.run_without(2 * SECOND, is_final_sync);
-    assert_eq!(c.counted(victim, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(victim, "CorruptionRepaired"), 1);
     c.assert_live([victim, other, third], &key, &["new"]);
 }
 
@@ -105,7 +108,8 @@ fn a_repair_waits_for_hints_if_another_replica_has_lost_state() {
     let mut c = Cluster::at_rest(4, no_maintenance());
     let key = c.key_not_on(3);
     let replicas = c.replicas(&key);
-    let (victim, others) = (replicas[0], &replicas[1..]);
+    let victim = replicas[0];
+    let others = &replicas[1..];
     others.iter().for_each(|at| c.disconnect(*at));
     c.store(victim, put(&key, "v").with(w(2)));
     c.corrupt(victim, Family::Records, &key);
@@ -116,10 +120,10 @@ fn a_repair_waits_for_hints_if_another_replica_has_lost_state() {
     }
     c.submit(victim, get(&key).with(r(1)));
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(victim, "CorruptionRepaired"), 0);
+    assert_eq!(c.event_count(victim, "CorruptionRepaired"), 0);
     c.reconnect(3);
     c.run_for(5 * SECOND);
-    assert_eq!(c.counted(victim, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(victim, "CorruptionRepaired"), 1);
     c.assert_live(replicas, &key, &["v"]);
 }
 
@@ -148,7 +152,7 @@ fn a_repair_updates_the_merkle_tree() {
     c.corrupt(2, Family::Records, KEY);
     c.submit(2, get(KEY).with(r(1)));
     c.run_for(SECOND);
-    assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
     c.start_exchanges(0, 2);
     let is_difference = |e: &Envelope| {
@@ -192,15 +196,15 @@ fn a_temporary_read_error_is_not_corruption() {
     // No record was marked as corrupt, so the replica responds again at once.
     let read = c.submit(2, get(KEY).with(r(1)));
     c.settle_without(is_exchange);
-    assert_eq!(c.shown(read), ["v"]);
-    assert!((0..3).all(|at| c.counted(at, "CorruptionDetected") == 0));
+    assert_eq!(c.returned_values(read), ["v"]);
+    assert!((0..3).all(|at| c.event_count(at, "CorruptionDetected") == 0));
 }
 
 /// The trees of the replicas are equal without the leaf, so no exchange finds the value.
 #[test]
 fn the_scrub_restores_the_lost_leaf_of_an_only_copy() {
     let mut c = Cluster::at_rest(3, scrubbing(no_maintenance()));
-    c.store_record(2, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(2, KEY, &record_with(&[(foreign_dot(1), "v")], &[]));
     assert!(c.disks[2].lose(Family::Trees, &c.row(2, Family::Trees, KEY)));
     c.run_for(7 * SECOND);
     assert_eq!(c.rows(2, Family::Trees), 1);

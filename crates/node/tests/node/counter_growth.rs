@@ -87,7 +87,7 @@ fn operation_ids_do_not_inflate_tokens() {
     let bytes = session_after_read(&mut c).token_bytes();
     assert!(bytes <= 80, "{bytes}");
 
-    c.run_a_while();
+    c.run_for_handoff();
     assert!(c.record(0, KEY).tombstones().is_empty());
     assert!(session_after_read(&mut c).token_bytes() < bytes);
 }
@@ -115,8 +115,11 @@ fn session_reads_count_a_duplicate_once() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.close_links(1);
     for at in [0, 1] {
-        c.write(at, increment_with_id(10, "id", at == 1).with(alone()));
-        c.write(at, increment(1).with(alone()));
+        c.write(
+            at,
+            increment_with_id(10, "id", at == 1).with(single_replica()),
+        );
+        c.write(at, increment(1).with(single_replica()));
     }
     c.open_links(1);
     let mut session = Session::default();
@@ -140,7 +143,7 @@ fn bytes_per_counter_and_rolling_restart() {
         let mut c = Cluster::expiring(3, kind);
         let mut sizes = Vec::new();
         for _ in 0..3 {
-            c.run_a_while();
+            c.run_for_handoff();
             for at in 0..3 {
                 c.write(at, request.clone());
             }

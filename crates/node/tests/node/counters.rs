@@ -151,7 +151,7 @@ fn a_replica_gets_missing_chunks_within_the_request() {
     let caller = c.submit(0, numbered(1_000).with(w(Quorum::All)));
     let sent = settle_and_measure(&mut c);
     assert!(c.is_written(caller));
-    assert_eq!(c.counted(2, "DependenciesMissing"), 1);
+    assert_eq!(c.event_count(2, "DependenciesMissing"), 1);
     assert!(sent < 3_000, "it needs only one sealed chunk: {sent}");
 
     // It recognises an operation that it had missed.
@@ -182,8 +182,8 @@ fn one_repair_catches_up_a_replica_whose_writes_have_ended() {
         assert!(c.is_written(caller));
     }
     c.settle();
-    assert_eq!(c.counted(2, "DependenciesMissing"), 10);
-    assert_eq!(c.counted(0, "ReadRepair"), 1);
+    assert_eq!(c.event_count(2, "DependenciesMissing"), 10);
+    assert_eq!(c.event_count(0, "ReadRepair"), 1);
     assert_eq!(c.record(2, KEY).live(), c.record(0, KEY).live());
 }
 
@@ -232,7 +232,7 @@ fn a_retry_counts_once_after_a_long_partition() {
             c.change(0, numbered(1).with(w(1)));
             c.reconnect(0);
         }
-        c.run_a_while();
+        c.run_for_handoff();
         for at in 0..3 {
             assert_eq!(local_value(&c, at), 2, "healed first: {is_healed_first}");
         }

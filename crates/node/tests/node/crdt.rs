@@ -66,8 +66,8 @@ fn several_operations_with_one_id_count_once() {
     for at in [0, 1, 1, 2] {
         c.change(at, change_with_id(&order, "order 17", at > 0));
     }
-    let counts = [("a_counter", 4), ("b_counter", 2)];
-    let counts = counts.map(|(name, count)| (field(name), Value::Counter(count)));
+    let counts = [("a_counter", 4), ("b_counter", 2)]
+        .map(|(name, count)| (field(name), Value::Counter(count)));
     assert_eq!(c.value(1), Some(Value::Map(counts.into())));
 
     let remove = Operation::Update {
@@ -75,11 +75,11 @@ fn several_operations_with_one_id_count_once() {
         remove: vec![field("a_counter")],
     };
     let contradiction = change_with_id(&[count("a_counter", 1), remove], "order 18", false);
-    assert_says(&c.rejected(0, contradiction), "both changed and removed");
+    assert_contains(&c.rejected(0, contradiction), "both changed and removed");
 }
 
 #[test]
-fn elements_stay_until_they_are_removed() {
+fn set_elements_persist_until_removed() {
     let mut c = Cluster::of_kind(3, BucketKind::Set);
     c.change(0, elements(&["milk", "eggs"], &[]));
     c.change(1, elements(&["tea"], &["milk"]));
@@ -89,7 +89,7 @@ fn elements_stay_until_they_are_removed() {
     c.change(1, elements(&["eggs"], &[]));
     c.change(
         2,
-        elements(&[], &["eggs", "tea"]).having_seen(&seen.context),
+        elements(&[], &["eggs", "tea"]).with_context(&seen.context),
     );
     assert_eq!(c.value(0), set(&["eggs"]));
     c.change(0, delete(KEY));
@@ -116,19 +116,26 @@ fn a_map_has_fields_of_every_kind() {
 #[test]
 fn requests_must_match_the_kind_of_the_bucket() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
-    let mut why = |request| c.call(0, request).why(Rejection::InvalidArgument);
+    let mut why = |request| {
+        c.call(0, request)
+            .rejection_message(Rejection::InvalidArgument)
+    };
     let put_in_counters = why(put(KEY, "v"));
-    assert_says(&put_in_counters, "kind counter");
+    assert_contains(&put_in_counters, "kind counter");
     let why = why(elements(&["a"], &[]));
-    assert_says(&why, "wrong bucket kind");
+    assert_contains(&why, "wrong bucket kind");
 
     let mut c = Cluster::of(3);
     let caller = c.submit(0, increment(1).in_bucket("missing"));
-    let why = c.response(caller).why(Rejection::InvalidArgument);
-    assert_says(&why, "this operation requires a counter bucket");
+    let why = c
+        .response(caller)
+        .rejection_message(Rejection::InvalidArgument);
+    assert_contains(&why, "this operation requires a counter bucket");
     c.store(0, put(KEY, "v"));
-    let why = c.call(0, increment(1)).why(Rejection::InvalidArgument);
-    assert_says(&why, "kind multi-value");
+    let why = c
+        .call(0, increment(1))
+        .rejection_message(Rejection::InvalidArgument);
+    assert_contains(&why, "kind multi-value");
 }
 
 #[test]
@@ -166,7 +173,7 @@ fn the_last_of_concurrent_writes_wins() {
     // A write whose client has read a value is later than that value, even if the coordinator's
     // clock is behind.
     let seen = read.context();
-    c.store(2, put(KEY, "new").having_seen(&seen));
+    c.store(2, put(KEY, "new").with_context(&seen));
     assert_eq!(c.read(0, get(KEY).with(all)), ["new"]);
     assert_eq!(c.page(1, list("", 10)).keys, [KEY]);
     c.change(1, delete(KEY));
@@ -192,12 +199,12 @@ fn a_fallback_increments_a_counter_while_primaries_are_down() {
             assert_eq!(response, changed(), "{times}");
         }
         c.open_links(primaries[0]);
-        c.run_a_while();
+        c.run_for_handoff();
     }
     for at in &primaries {
         c.open_links(*at);
     }
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.value(primaries[1]), Some(Value::Counter(61)));
 }
 
@@ -280,7 +287,7 @@ fn elements_removed_with_one_context_leave_nothing_behind() {
     c.change(0, elements(&texts, &[]));
     let shown = c.call(1, get(KEY)).crdt();
     for (i, element) in texts.iter().enumerate() {
-        let removal = elements(&[], &[element]).having_seen(&shown.context);
+        let removal = elements(&[], &[element]).with_context(&shown.context);
         c.change(i % 3, removal);
         c.quietly(|c| c.run_for(SECOND));
     }

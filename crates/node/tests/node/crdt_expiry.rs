@@ -12,7 +12,7 @@ use crate::harness::*;
 fn a_write_through_a_replica_that_has_only_the_expiry_keeps_the_elements() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
-    c.change(0, lasting_ttl(elements(&["a"], &[])));
+    c.change(0, with_test_ttl(elements(&["a"], &[])));
     c.reconnect(2);
     c.change(0, touch(5 * HOUR).with(w(3)));
     c.change(2, elements(&["b"], &[]));
@@ -44,8 +44,8 @@ fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
     c.disconnect(2);
     c.change(0, elements(&["a"], &[]));
     c.change(0, touch(5 * HOUR));
-    let limited = lasting(elements(&["b"], &[]), ExpirySpec::MsIfNew(ms(TTL)));
-    c.change(2, limited.with(alone()));
+    let limited = with_expiry(elements(&["b"], &[]), ExpirySpec::MsIfNew(ms(TTL)));
+    c.change(2, limited.with(single_replica()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(0), set(&["a", "b"]));
@@ -55,12 +55,15 @@ fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
 
 /// No notification announces an expiry. So a watcher needs this time for its next read.
 #[test]
-fn a_read_says_when_a_part_of_the_value_expires() {
+fn a_read_reports_the_expiry_of_a_partially_expiring_value() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
     c.change(0, elements(&["a"], &[]));
     let expires_ms = c.now_ms() + ms(TTL);
-    c.change(2, lasting_ttl(elements(&["b"], &[])).with(alone()));
+    c.change(
+        2,
+        with_test_ttl(elements(&["b"], &[])).with(single_replica()),
+    );
     c.reconnect(2);
     c.run_for(5 * SECOND);
     let both = c.call(0, get(KEY)).crdt();
@@ -73,13 +76,16 @@ fn a_read_says_when_a_part_of_the_value_expires() {
 
 /// Two regions set the first expiry time at the same time, and one of them extends it.
 #[test]
-fn of_two_first_expiries_the_extended_one_stays() {
+fn the_extended_one_of_two_initial_expiries_wins() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
     c.change(0, expire(ExpirySpec::Ms(ms(HOUR))));
     c.change(0, touch(5 * HOUR));
-    c.change(2, expire(ExpirySpec::Ms(ms(2 * HOUR))).with(alone()));
+    c.change(
+        2,
+        expire(ExpirySpec::Ms(ms(2 * HOUR))).with(single_replica()),
+    );
     c.reconnect(2);
     c.run_for(5 * SECOND);
     let end = c.expiry(0, 3).flatten();
@@ -89,12 +95,12 @@ fn of_two_first_expiries_the_extended_one_stays() {
 /// Two regions set the first expiry time at the same time. Both expiry times belong to the same
 /// set, so it lives on after the earlier one, and is deleted with both.
 #[test]
-fn of_two_first_expiries_the_later_one_counts() {
+fn the_later_of_two_initial_expiries_wins() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
     c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
-    c.change(2, expire(ExpirySpec::Ms(ms(HOUR))).with(alone()));
+    c.change(2, expire(ExpirySpec::Ms(ms(HOUR))).with(single_replica()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     c.advance_clocks(TTL + SKEW);
@@ -115,7 +121,11 @@ fn an_expiry_is_deleted_together_with_all_elements() {
         c.change(0, expire(ExpirySpec::Ms(ms(TTL))).with(w(3)));
         c.disconnect(2);
         let at = if missed_by_one { 0 } else { 2 };
-        let alone = if missed_by_one { w(2) } else { alone() };
+        let alone = if missed_by_one {
+            w(2)
+        } else {
+            single_replica()
+        };
         c.change(at, elements(&["b"], &[]).with(alone));
         c.advance_clocks(TTL + SKEW);
         c.reconnect(2);
@@ -132,7 +142,7 @@ fn an_expiry_is_deleted_together_with_all_elements() {
 #[test]
 fn a_counter_that_is_always_in_use_expires() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
+    let count = with_expiry(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     for _ in 0..10 {
         c.change(1, count.clone().with(w(3)));
     }
@@ -150,7 +160,7 @@ fn a_counter_that_is_always_in_use_expires() {
 #[ignore = "slow"]
 fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
+    let count = with_expiry(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     let mut sizes = Vec::new();
     for period in 0..40 {
         c.advance_clocks(TTL);
@@ -170,10 +180,10 @@ fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
 fn an_expired_set_does_not_return_with_the_expiry_of_the_next_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     let until = ExpirySpec::Until(c.now_ms() + ms(5 * HOUR));
-    c.change(0, lasting(elements(&["a"], &[]), until));
+    c.change(0, with_expiry(elements(&["a"], &[]), until));
     c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
     c.advance_clocks(TTL);
-    c.change(0, lasting(elements(&["b"], &[]), until));
+    c.change(0, with_expiry(elements(&["b"], &[]), until));
     assert_eq!(c.value(0), set(&["b"]));
 }
 
@@ -186,7 +196,7 @@ fn a_retry_after_a_change_of_the_expiry_is_not_counted() {
     c.reconnect(2);
     c.run_without(SECOND, is_exchange);
     c.change(0, expire(ExpirySpec::Ms(ms(HOUR))).with(w(3)));
-    c.change(2, increment_with_id(1, "x", true).with(alone()));
+    c.change(2, increment_with_id(1, "x", true).with(single_replica()));
     assert_eq!(c.value(2), Some(Value::Counter(1)));
     c.change(0, increment(1));
     c.change(0, increment_with_id(1, "x", true));
@@ -201,9 +211,9 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
     c.change(0, increment(5));
     let shown = c.call(0, get(KEY)).crdt();
     c.reconnect(2);
-    let delete = delete(KEY).having_seen(&shown.context);
+    let delete = delete(KEY).with_context(&shown.context);
     c.change(2, delete.with(w(3)));
-    let count = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
+    let count = with_expiry(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
     c.change(0, count.clone());
     c.change(0, count);
     let end = c.expiry(0, 3).flatten();
@@ -219,7 +229,7 @@ fn a_new_set_does_not_get_the_expiry_of_a_deleted_one() {
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.change(0, expire(ExpirySpec::Ms(ms(HOUR))).with(w(3)));
     c.disconnect(2);
-    c.change(2, touch(9 * HOUR).with(alone()));
+    c.change(2, touch(9 * HOUR).with(single_replica()));
     c.change(0, delete(KEY));
     c.change(0, elements(&["b"], &[]));
     c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
@@ -237,7 +247,7 @@ fn a_removal_does_not_expire() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.change(2, increment(5).with(w(3)));
     c.disconnect(2);
-    c.change(2, increment(1).with(alone()));
+    c.change(2, increment(1).with(single_replica()));
     c.change(0, delete(KEY));
     c.change(0, increment(1));
     c.change(0, expire(ExpirySpec::Ms(ms(TTL))));
@@ -250,9 +260,9 @@ fn a_removal_does_not_expire() {
 
 /// A rate limiter needs the count of its own increment, however long the other replicas take.
 #[test]
-fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made() {
+fn a_write_acknowledged_after_the_expiry_returns_its_own_result() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = lasting(increment(1), ExpirySpec::Ms(1_000));
+    let count = with_expiry(increment(1), ExpirySpec::Ms(1_000));
     let write = c.submit(0, count.with(with_body()));
     c.advance_clocks(1_100 * MS);
     assert_eq!(c.response_to(write), None);
@@ -266,15 +276,15 @@ fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made()
 fn a_removal_with_a_ttl_sets_the_expiry_time_of_the_rest() {
     let mut c = Cluster::of_kind(3, BucketKind::Set);
     c.change(0, elements(&["a", "b", "c"], &[]));
-    c.change(0, lasting_ttl(elements(&[], &["a"])));
+    c.change(0, with_test_ttl(elements(&[], &["a"])));
     let end = c.expiry(1, 3).flatten().expect("the set expires");
     assert!(end.abs_diff(NOON + ms(TTL)) < 1_000, "{end}");
     assert_eq!(c.value(1), set(&["b", "c"]));
     c.change(
         1,
-        lasting(elements(&[], &["absent"]), ExpirySpec::Unlimited),
+        with_expiry(elements(&[], &["absent"]), ExpirySpec::Unlimited),
     );
     assert_eq!(c.expiry(2, 3), Some(None));
-    c.change(2, lasting_ttl(elements(&[], &["b", "c"])));
+    c.change(2, with_test_ttl(elements(&[], &["b", "c"])));
     assert_eq!(c.expiry(0, 3), None);
 }

@@ -47,7 +47,7 @@ fn cart(c: &mut Cluster, at: usize) -> TypedValue {
 fn order(cart: &TypedValue, order: &str) -> Request {
     let empty = write_key(CART, Action::Delete)
         .in_bucket(CARTS)
-        .having_seen(&cart.context)
+        .with_context(&cart.context)
         .on_condition(Condition::Unchanged);
     batch(&[empty, put(ORDER, order).in_bucket(ORDERS)])
 }
@@ -62,7 +62,8 @@ fn holders(c: &Cluster, bucket: &str, key: &str) -> Vec<usize> {
 fn keys_of_one_group_are_on_the_same_replicas_in_all_buckets() {
     let mut c = shop();
     for group in ["ada", "bob", "eve"] {
-        let (cart, order) = (format!("{group}/cart"), format!("{group}/1"));
+        let cart = format!("{group}/cart");
+        let order = format!("{group}/1");
         let order_and_cart = [put(&order, "tea").in_bucket(ORDERS), add(&cart, "milk")];
         c.call(0, batch(&order_and_cart).with(w(3))).all_written();
         let replicas = holders(&c, ORDERS, &order);
@@ -73,50 +74,54 @@ fn keys_of_one_group_are_on_the_same_replicas_in_all_buckets() {
 
 #[test]
 fn a_replica_stores_keys_of_two_buckets_in_one_commit() {
-    let survivors = (0..4).map(|keep| {
-        let mut c = shop();
-        c.store(0, put("ada/0", "tea").in_bucket(ORDERS).with(w(3)));
-        let at = holders(&c, ORDERS, "ada/0")[0];
-        c.submit(
-            at,
-            batch(&[add(CART, "tea"), put(ORDER, "tea").in_bucket(ORDERS)]),
-        );
-        c.restart(at, keep);
-        let has = |bucket, key| c.nodes[at].inspect().stored(bucket, key).is_some();
-        assert_eq!(
-            has(CARTS, CART),
-            has(ORDERS, ORDER),
-            "{keep} commits survive"
-        );
-        has(CARTS, CART)
-    });
-    let survivors: Vec<bool> = survivors.collect();
+    let survivors: Vec<bool> = (0..4)
+        .map(|keep| {
+            let mut c = shop();
+            c.store(0, put("ada/0", "tea").in_bucket(ORDERS).with(w(3)));
+            let at = holders(&c, ORDERS, "ada/0")[0];
+            c.submit(
+                at,
+                batch(&[add(CART, "tea"), put(ORDER, "tea").in_bucket(ORDERS)]),
+            );
+            c.restart(at, keep);
+            let has = |bucket, key| c.nodes[at].inspect().stored(bucket, key).is_some();
+            assert_eq!(
+                has(CARTS, CART),
+                has(ORDERS, ORDER),
+                "{keep} commits survive"
+            );
+            has(CARTS, CART)
+        })
+        .collect();
     assert!(!survivors[0] && survivors[3]);
 }
 
 /// Each client asks another node, and has read the same cart.
 #[test]
-fn of_several_orders_of_one_cart_one_succeeds() {
+fn only_one_concurrent_checkout_of_a_cart_succeeds() {
     let mut c = shop();
     for item in ["tea", "milk"] {
         c.call(0, add(CART, item));
     }
     let read = cart(&mut c, 1);
-    assert_eq!(c.winners(|at| order(&read, &format!("order {at}"))), 1);
+    assert_eq!(
+        c.count_successes(|at| order(&read, &format!("order {at}"))),
+        1
+    );
     assert_eq!(c.call(2, get(CART).in_bucket(CARTS)), absent());
     let orders = c.call(3, get(ORDER).in_bucket(ORDERS)).siblings();
     assert_eq!(orders.len(), 1, "{orders:?}");
 }
 
 #[test]
-fn a_cart_that_has_changed_is_not_ordered() {
+fn checkout_fails_if_the_cart_has_changed() {
     let mut c = shop();
     c.call(0, add(CART, "tea"));
     let read = cart(&mut c, 1);
     c.call(2, add(CART, "milk"));
     let why = c
         .call(1, order(&read, "tea"))
-        .why(Rejection::ConditionFailed);
+        .rejection_message(Rejection::ConditionFailed);
     assert!(why.starts_with("'carts/ada/cart': "), "{why}");
     assert_eq!(c.call(1, get(ORDER).in_bucket(ORDERS)), absent());
     let read = cart(&mut c, 3);
@@ -157,7 +162,7 @@ fn keys_on_other_replicas_are_rejected() {
         let order = put(ORDER, "tea").in_bucket(ORDERS);
         let rejection = c.rejected(0, batch(&[order, delete]));
         assert_matches!(rejection, Rejection::InvalidArgument(_));
-        assert_says(&rejection, why);
+        assert_contains(&rejection, why);
     }
     assert_eq!(c.call(1, get(ORDER).in_bucket(ORDERS)), absent());
 }

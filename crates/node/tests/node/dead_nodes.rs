@@ -10,11 +10,11 @@ fn all_know(c: &Cluster, nodes: &[usize], current: u64, next: Option<u64>) -> bo
 }
 
 fn add(c: &mut Cluster, at: usize, key: &str, value: &str) {
-    c.store(at, put(key, value).keeping_all().with(w(2)));
+    c.store(at, put(key, value).with_empty_context().with(w(2)));
 }
 
 /// The result of a strict read, which must be the same from each of these coordinators.
-fn shown(c: &mut Cluster, nodes: &[usize], key: &str) -> Vec<String> {
+fn read_values(c: &mut Cluster, nodes: &[usize], key: &str) -> Vec<String> {
     let read = |at: &usize| sorted(c.read(*at, get(key).with(r(2))));
     let mut all: Vec<_> = nodes.iter().map(read).collect();
     all.dedup();
@@ -36,14 +36,14 @@ fn a_leaving_node_dies_during_the_layout_change() {
     c.apply(rest[1], layout_of(3, rest.clone(), &[leaver]));
     c.run_for(20 * SECOND);
     assert!(all_know(&c, &rest, 3, None));
-    assert_eq!(shown(&mut c, &rest, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &rest, KEY), ["v"]);
 
     // The dead node returns. It learns of the new layout and deletes its data.
     c.reconnect(leaver);
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(leaver), (3, None));
-    assert!(c.has_nothing(leaver, KEY));
-    assert_eq!(shown(&mut c, &[leaver], KEY), ["v"]);
+    assert!(c.has_no_record(leaver, KEY));
+    assert_eq!(read_values(&mut c, &[leaver], KEY), ["v"]);
 }
 
 /// The final sync waits until the new replicas have recovered. So their recovery must not wait
@@ -51,7 +51,9 @@ fn a_leaving_node_dies_during_the_layout_change() {
 #[test]
 fn new_replicas_lose_state_during_a_final_sync_beside_a_dead_node() {
     let mut c = Cluster::at_rest_with_spares(3, 2, purging_overwrites(no_maintenance()));
-    let (dead, leaver, new) = (0, 1, [2, 3, 4]);
+    let dead = 0;
+    let leaver = 1;
+    let new = [2, 3, 4];
     add(&mut c, leaver, KEY, "old");
     c.store(leaver, put(KEY, "new").with(w(3)));
     c.disconnect(dead);
@@ -75,7 +77,7 @@ fn new_replicas_lose_state_during_a_final_sync_beside_a_dead_node() {
     }
     c.run_for(30 * SECOND);
     assert!(all_know(&c, &new, 2, None));
-    assert_eq!(shown(&mut c, &new, KEY), ["new"]);
+    assert_eq!(read_values(&mut c, &new, KEY), ["new"]);
 }
 
 /// The change continues without the lost node. If that returns, it learns that it is no longer a
@@ -83,7 +85,8 @@ fn new_replicas_lose_state_during_a_final_sync_beside_a_dead_node() {
 #[test]
 fn a_joining_node_dies_during_the_layout_change_and_returns() {
     let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
-    let (all, others) = ([0, 1, 2, 3], [0, 1, 2]);
+    let all = [0, 1, 2, 3];
+    let others = [0, 1, 2];
     let keys: Vec<String> = (0..20).map(|i| format!("key-{i}")).collect();
     for key in &keys {
         add(&mut c, 0, key, "v");
@@ -98,19 +101,19 @@ fn a_joining_node_dies_during_the_layout_change_and_returns() {
     assert!(all_know(&c, &others, 3, None));
     for key in &keys {
         add(&mut c, 2, key, "w");
-        assert_eq!(shown(&mut c, &others, key), ["v", "w"]);
+        assert_eq!(read_values(&mut c, &others, key), ["v", "w"]);
     }
 
     c.reconnect(3);
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(3), (3, None), "n3 learns of it");
-    assert!(keys.iter().all(|key| c.has_nothing(3, key)));
+    assert!(keys.iter().all(|key| c.has_no_record(3, key)));
     c.apply(2, layout_of(4, all, &[]));
     c.run_for(30 * SECOND);
     assert!(all_know(&c, &all, 4, None));
     for key in &keys {
-        assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
-        let is_replica = !c.has_nothing(3, key);
+        assert_eq!(read_values(&mut c, &all, key), ["v", "w"]);
+        let is_replica = !c.has_no_record(3, key);
         assert!(!is_replica || c.live(3, key).len() == 2);
     }
 }
@@ -133,15 +136,15 @@ fn a_layout_change_replaces_the_one_in_progress() {
     let all: Vec<usize> = (0..7).collect();
     assert!(all_know(&c, &all, 1, Some(3)));
     for key in &keys {
-        assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
+        assert_eq!(read_values(&mut c, &all, key), ["v", "w"]);
         add(&mut c, 4, key, "x");
-        assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
+        assert_eq!(read_values(&mut c, &all, key), ["v", "w", "x"]);
     }
     c.run_for(30 * SECOND);
     assert!(all_know(&c, &all, 3, None));
     for key in &keys {
-        assert!([2, 3, 4].iter().all(|at| c.has_nothing(*at, key)));
-        assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
+        assert!([2, 3, 4].iter().all(|at| c.has_no_record(*at, key)));
+        assert_eq!(read_values(&mut c, &all, key), ["v", "w", "x"]);
     }
 }
 
@@ -150,7 +153,8 @@ fn a_layout_change_replaces_the_one_in_progress() {
 #[test]
 fn a_reverted_layout_change_waits_for_data_of_the_new_nodes() {
     let mut c = Cluster::at_rest_with_spares(3, 3, no_maintenance());
-    let (old, new) = ([0, 1, 2], [3, 4, 5]);
+    let old = [0, 1, 2];
+    let new = [3, 4, 5];
     c.apply(0, layout_of(2, new, &[]));
     c.run_without(SECOND, is_exchange);
     add(&mut c, 0, KEY, "v");
@@ -160,12 +164,12 @@ fn a_reverted_layout_change_waits_for_data_of_the_new_nodes() {
     assert!(all_know(&c, &old, 1, Some(3)));
     c.run_for(20 * SECOND);
     assert!(all_know(&c, &old, 3, None));
-    assert_eq!(shown(&mut c, &old, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &old, KEY), ["v"]);
 }
 
 /// The lost node is in both layouts, and is the last one that the change waits for.
 #[test]
-fn a_staying_node_dies_after_all_others_have_bootstrapped() {
+fn a_remaining_node_dies_after_all_others_have_bootstrapped() {
     let mut c = Cluster::at_rest_with_spares(5, 1, no_maintenance());
     let all = [0, 1, 2, 3, 4, 5];
     add(&mut c, 0, KEY, "v");
@@ -188,11 +192,11 @@ fn a_staying_node_dies_after_all_others_have_bootstrapped() {
     c.apply(others[2], layout_of(3, others.clone(), &[one]));
     c.run_for(20 * SECOND);
     assert!(all_know(&c, &others, 3, None));
-    assert_eq!(shown(&mut c, &others, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &others, KEY), ["v"]);
     c.reconnect(one);
     c.run_for(30 * SECOND);
     assert_eq!(c.versions(one), (3, None));
-    assert_eq!(shown(&mut c, &all, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &all, KEY), ["v"]);
 }
 
 /// The same rules apply to nodes that are declared dead during a change. All nodes that were
@@ -204,7 +208,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
     let asked = (0..5).find(|n| ![a, b].contains(n)).expect("one is left");
     let without = |gone: &[usize]| -> Vec<usize> { (0..7).filter(|n| !gone.contains(n)).collect() };
     c.apply(asked, layout_of(2, without(&[a]), &[a]));
-    for (version, nodes, dead, why) in [
+    for (version, nodes, dead, reason) in [
         (
             3,
             without(&[a, b]),
@@ -222,7 +226,7 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
             rejection.is_impossible() || rejection.is_conflict(),
             "{rejection:?}"
         );
-        assert_says(&rejection, why);
+        assert_contains(&rejection, reason);
     }
     assert!(all_know(&c, &[asked], 1, Some(2)));
 }
@@ -242,13 +246,13 @@ fn all_new_nodes_die_during_the_layout_change() {
         &rejection,
         Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss
     );
-    assert_eq!(shown(&mut c, &old, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &old, KEY), ["v"]);
     c.apply(0, layout_of(3, old, &[3, 4, 5]).accepting_loss());
     add(&mut c, 1, KEY, "w");
-    assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
+    assert_eq!(read_values(&mut c, &old, KEY), ["v", "w"]);
     c.run_for(20 * SECOND);
     assert!(all_know(&c, &old, 3, None));
-    assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
+    assert_eq!(read_values(&mut c, &old, KEY), ["v", "w"]);
 }
 
 /// Two of three nodes are lost. The last one chooses a layout alone if the operator accepts the
@@ -271,23 +275,23 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
         &rejection,
         Rejection::ChangeBlocked(b) if b.blocker == ChangeBlocker::DataLoss
     );
-    assert_says(&rejection, "a majority of replicas is lost");
+    assert_contains(&rejection, "a majority of replicas is lost");
     c.apply(0, layout_of(2, [0, 3, 4], &[1, 2]).accepting_loss());
     // Writes succeed at once, because the old layout has no other living node.
     add(&mut c, 0, "new", "w");
-    assert_eq!(shown(&mut c, &[0], "new"), ["w"]);
+    assert_eq!(read_values(&mut c, &[0], "new"), ["w"]);
     c.run_for(20 * SECOND);
     let all = [0, 3, 4];
     assert!(all_know(&c, &all, 2, None));
-    assert_eq!(shown(&mut c, &all, KEY), ["v"]);
-    assert_eq!(shown(&mut c, &all, "new"), ["w"]);
+    assert_eq!(read_values(&mut c, &all, KEY), ["v"]);
+    assert_eq!(read_values(&mut c, &all, "new"), ["w"]);
 
     // A dead node is started again by mistake. It learns that it has left.
     c.reconnect(1);
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(1), (2, None));
-    assert!(c.has_nothing(1, KEY));
-    assert_eq!(shown(&mut c, &[0, 1, 3, 4], KEY), ["v"]);
+    assert!(c.has_no_record(1, KEY));
+    assert_eq!(read_values(&mut c, &[0, 1, 3, 4], KEY), ["v"]);
 }
 
 /// Some partitions have lost all replicas. Requests do not wait for them, and new writes can be
@@ -303,12 +307,12 @@ fn a_partition_without_living_replicas_starts_empty() {
     // This also works before the other nodes are bootstrapped.
     c.run_without(SECOND, is_exchange);
     assert!(all_know(&c, &rest, 1, Some(2)));
-    assert_eq!(shown(&mut c, &rest, KEY), [""; 0]);
+    assert_eq!(read_values(&mut c, &rest, KEY), [""; 0]);
     add(&mut c, rest[1], KEY, "w");
-    assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
+    assert_eq!(read_values(&mut c, &rest, KEY), ["w"]);
     c.run_for(20 * SECOND);
     assert!(all_know(&c, &rest, 2, None));
-    assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
+    assert_eq!(read_values(&mut c, &rest, KEY), ["w"]);
 }
 
 /// Two nodes that were declared dead are alive and have chosen another layout. Neither side merges
@@ -343,7 +347,7 @@ fn nodes_wrongly_declared_dead_have_chosen_another_layout() {
         assert_eq!(nodes, side);
         assert!(
             side.iter()
-                .any(|at| c.counted(*at, "LayoutConflictDetected") > 0)
+                .any(|at| c.event_count(*at, "LayoutConflictDetected") > 0)
         );
     }
 }

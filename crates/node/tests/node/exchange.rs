@@ -27,11 +27,10 @@ fn replicas_converge_without_a_read() {
     // the Merkle tree.
     let keys: Vec<String> = (0..1_500).map(|i| format!("key-{i}")).collect();
     for (i, key) in keys.iter().enumerate() {
-        let (dot, other) = (foreign(2 * i as u64 + 1), foreign(2 * i as u64 + 2));
-        let (old, new) = (
-            record_with(&[(dot, "old")], &[]),
-            record_with(&[(other, "new")], &[dot]),
-        );
+        let dot = foreign_dot(2 * i as u64 + 1);
+        let other = foreign_dot(2 * i as u64 + 2);
+        let old = record_with(&[(dot, "old")], &[]);
+        let new = record_with(&[(other, "new")], &[dot]);
         // Most keys are equal on both nodes. Of the others, one node lacks the key, or both have
         // different values, or one has missed the last put.
         let (mine, theirs) = match i % 100 {
@@ -59,15 +58,15 @@ fn replicas_converge_without_a_read() {
         };
         assert_eq!(shown, expected, "{key}");
     }
-    let reconciled = c.counted(0, "KeyReconciled");
+    let reconciled = c.event_count(0, "KeyReconciled");
     assert!(reconciled >= 60, "{reconciled}");
-    let exchanged = c.counted(0, "ExchangeCompleted");
+    let exchanged = c.event_count(0, "ExchangeCompleted");
     assert!(exchanged >= 8, "one for each partition");
     // The replicas are equal now.
     c.start_exchanges(0, 1);
     c.run_for(SECOND);
-    assert!(c.counted(0, "ExchangeCompleted") >= exchanged + 8);
-    assert_eq!(c.counted(0, "KeyReconciled"), reconciled);
+    assert!(c.event_count(0, "ExchangeCompleted") >= exchanged + 8);
+    assert_eq!(c.event_count(0, "KeyReconciled"), reconciled);
 }
 
 /// Even without a reconnect, every pair of replicas is compared in turn.
@@ -78,7 +77,7 @@ fn every_pair_of_replicas_is_compared_in_turn() {
         ..no_maintenance()
     };
     let mut c = Cluster::at_rest(3, limits);
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     c.store_record(2, "k", &record);
     // The wait before each pair's turn is random, up to half as long again. The pair then compares
     // a second time before it exchanges.
@@ -94,8 +93,9 @@ fn equal_replicas_are_compared_in_two_small_messages() {
     }
     c.start_exchanges(0, 1);
     c.run_for(SECOND);
-    let before = c.counted(0, "ExchangeCompleted");
-    let (mut bytes, mut messages) = (0, 0);
+    let before = c.event_count(0, "ExchangeCompleted");
+    let mut bytes = 0;
+    let mut messages = 0;
     c.start_exchanges(0, 1);
     c.run_without(SECOND, |e| {
         if is_exchange(e) {
@@ -104,7 +104,7 @@ fn equal_replicas_are_compared_in_two_small_messages() {
         }
         false
     });
-    let compared = c.counted(0, "ExchangeCompleted") - before;
+    let compared = c.event_count(0, "ExchangeCompleted") - before;
     assert_eq!((compared, messages), (8, 2));
     assert!(bytes <= 50 * compared, "{} bytes each", bytes / compared);
 }
@@ -114,7 +114,8 @@ fn equal_replicas_are_compared_in_two_small_messages() {
 /// which replaces `d`.
 #[test]
 fn recovery_applies_a_removal_only_with_its_replacement() {
-    let (d, p) = (foreign(10), foreign(11));
+    let d = foreign_dot(10);
+    let p = foreign_dot(11);
     let (mut c, [a, b, third]) = (Cluster::at_rest(3, no_maintenance()), [0, 1, 2]);
     c.disconnect(third);
     c.restart_unclean(third);
@@ -138,11 +139,11 @@ fn recovery_applies_a_removal_only_with_its_replacement() {
 #[test]
 fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    let removed = record_with(&[], &[foreign(1)]);
+    let removed = record_with(&[], &[foreign_dot(1)]);
     c.store_record(0, "k", &removed);
     c.start_exchanges(2, 0);
     c.run_for(SECOND);
-    assert!(c.counted(2, "ExchangeCompleted") >= 8);
+    assert!(c.event_count(2, "ExchangeCompleted") >= 8);
     assert_eq!(
         c.record(2, "k"),
         record_with(&[], &[]),
@@ -154,7 +155,7 @@ fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
     c.run_for(2 * SECOND);
     assert_eq!(c.record(2, "k"), removed);
     // So the replica rejects a late copy of the removed value.
-    c.store_record(2, "k", &record_with(&[(foreign(1), "late")], &[]));
+    c.store_record(2, "k", &record_with(&[(foreign_dot(1), "late")], &[]));
     assert!(c.live(2, "k").is_empty());
 }
 
@@ -163,7 +164,7 @@ fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
 #[test]
 fn both_replicas_leave_a_page_of_tombstones_to_the_scheduler() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    c.store_record_on([0, 1, 2], "k", &record_with(&[], &[foreign(1)]));
+    c.store_record_on([0, 1, 2], "k", &record_with(&[], &[foreign_dot(1)]));
     c.disconnect(2);
     c.restart_unclean(2);
     c.reconnect(2);
@@ -187,17 +188,17 @@ fn both_replicas_leave_a_page_of_tombstones_to_the_scheduler() {
 #[test]
 fn a_failed_exchange_is_repeated() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     c.store_record(1, "k", &record);
     c.start_exchanges(0, 1);
     let vnode = c.vnode("k");
     c.run_without(SECOND, |e| asks_for_parts(e, vnode));
     c.wire.clear();
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeInterrupted"), 0);
-    assert!(c.has_nothing(0, "k"));
+    assert_eq!(c.event_count(0, "ExchangeInterrupted"), 0);
+    assert!(c.has_no_record(0, "k"));
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeInterrupted"), 1);
+    assert_eq!(c.event_count(0, "ExchangeInterrupted"), 1);
     assert_eq!(c.record(0, "k"), record);
 }
 
@@ -219,7 +220,7 @@ fn key_of_each_partition(c: &Cluster) -> Vec<String> {
 fn a_failed_exchange_does_not_affect_others() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     let keys = key_of_each_partition(&c);
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     for key in &keys {
         c.store_record(1, key, &record);
     }
@@ -227,13 +228,13 @@ fn a_failed_exchange_does_not_affect_others() {
     c.start_exchanges(0, 1);
     c.run_without(SECOND, |e| asks_for_parts(e, vnode));
     let lacks = |c: &Cluster| -> Vec<String> {
-        let lacking = keys.iter().filter(|key| c.has_nothing(0, key));
+        let lacking = keys.iter().filter(|key| c.has_no_record(0, key));
         lacking.cloned().collect()
     };
     assert_eq!(lacks(&c), [keys[3].clone()]);
     c.wire.clear();
     c.run_for(6 * SECOND);
-    assert_eq!(c.counted(0, "ExchangeInterrupted"), 1);
+    assert_eq!(c.event_count(0, "ExchangeInterrupted"), 1);
     assert_eq!(lacks(&c), [""; 0]);
 }
 
@@ -249,11 +250,11 @@ fn all_exchanges_share_one_budget() {
     let value = "v".repeat(1_000);
     let keys: Vec<String> = (0..2_000).map(|i| format!("key-{i}")).collect();
     for (key, counter) in keys.iter().zip(1..) {
-        c.store_record(1, key, &record_with(&[(foreign(counter), &value)], &[]));
+        c.store_record(1, key, &record_with(&[(foreign_dot(counter), &value)], &[]));
     }
     c.start_exchanges(0, 1);
     let began = c.now;
-    while keys.iter().any(|key| c.has_nothing(0, key)) {
+    while keys.iter().any(|key| c.has_no_record(0, key)) {
         c.run_for(SECOND / 10);
     }
     // 2 MB of values, and some overhead.
@@ -269,7 +270,7 @@ fn large_records_are_sent_in_several_responses() {
     let keys = c.keys_of_one_partition(12);
     let value = "v".repeat(400_000);
     for (i, key) in keys.iter().enumerate() {
-        let record = record_with(&[(foreign(i as u64 + 1), &value)], &[]);
+        let record = record_with(&[(foreign_dot(i as u64 + 1), &value)], &[]);
         c.store_record(1, key, &record);
     }
     c.start_exchanges(0, 1);
@@ -289,7 +290,7 @@ fn a_value_keeps_its_expiry_through_an_exchange() {
     let mut c = Cluster::collecting(3);
     let began = c.now_ms();
     c.disconnect(2);
-    c.store(0, lasting_ttl(put("k", "v")));
+    c.store(0, with_test_ttl(put("k", "v")));
     let ends = c.record(0, "k").live()[0].expiry.at_ms();
     assert_eq!(ends, Some(began + TTL.as_millis() as u64));
     c.advance_clocks(TTL / 2);
@@ -315,23 +316,23 @@ fn a_value_keeps_its_expiry_through_an_exchange() {
 #[test]
 fn an_exchange_does_not_restore_an_expired_value() {
     let mut c = Cluster::collecting(3);
-    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.store(0, with_test_ttl(put("k", "v")).with(w(3)));
     c.advance_clocks(TTL + SKEW);
     let last = c.replicas("k")[2];
     c.run_without(SECOND * 6 / 5, |e| is_purge(e) && e.to == last);
     c.wire.clear();
     let others: Vec<usize> = (0..3).filter(|at| *at != last).collect();
-    let is_deleted = |c: &Cluster| others.iter().all(|at| c.has_nothing(*at, "k"));
+    let is_deleted = |c: &Cluster| others.iter().all(|at| c.has_no_record(*at, "k"));
     assert!(is_deleted(&c));
     assert_eq!(c.live(last, "k"), ["v"]);
     for (from, to) in [(others[0], last), (last, others[1])] {
-        let exchanged = c.counted(from, "ExchangeCompleted");
+        let exchanged = c.event_count(from, "ExchangeCompleted");
         c.start_exchanges(from, to);
         c.run_for(SECOND / 10);
-        assert!(c.counted(from, "ExchangeCompleted") > exchanged);
+        assert!(c.event_count(from, "ExchangeCompleted") > exchanged);
         assert!(others.iter().all(|at| c.live(*at, "k").is_empty()));
     }
     c.run_for(10 * SECOND);
-    assert!(c.has_nothing(last, "k"));
+    assert!(c.has_no_record(last, "k"));
     assert!(is_deleted(&c));
 }

@@ -9,7 +9,7 @@ use quorate_protocol::{
 use crate::harness::*;
 
 #[test]
-fn of_conditional_writes_through_all_nodes_one_succeeds() {
+fn only_one_concurrent_conditional_write_succeeds() {
     for regions in [&["eu"; 3][..], &["eu"; 5], &["eu", "us", "eu", "us", "ap"]] {
         let mut c = Cluster::in_regions(regions);
         for (key, absent) in [
@@ -19,14 +19,14 @@ fn of_conditional_writes_through_all_nodes_one_succeeds() {
             ("d", Condition::Unchanged),
         ] {
             let create = |at| put(key, &format!("first {at}")).on_condition(absent.clone());
-            assert_eq!(c.winners(create), 1);
+            assert_eq!(c.count_successes(create), 1);
             let first = Condition::Dots(c.call(0, get(key).with(r(3))).dots());
             let replace = |at| put(key, &format!("second {at}")).on_condition(first.clone());
-            assert_eq!(c.winners(replace), 1);
+            assert_eq!(c.count_successes(replace), 1);
             // The value exists once, so only one client can take it.
             let second = Condition::Dots(c.call(0, get(key).with(r(3))).dots());
             let take = |_| delete(key).on_condition(second.clone());
-            assert_eq!(c.winners(take), 1);
+            assert_eq!(c.count_successes(take), 1);
             assert!(c.read_all(key).is_empty());
         }
     }
@@ -44,7 +44,7 @@ fn with_local_conditions_one_write_succeeds_in_each_region() {
     set_local_conditions(&mut c);
     let within = w(Quorum::Local).r(Quorum::Local);
     let create = |at| put("k", &format!("of {at}")).on_condition(Condition::Absent);
-    assert_eq!(c.winners(|at| create(at).with(within)), 2);
+    assert_eq!(c.count_successes(|at| create(at).with(within)), 2);
     let values = c.read_all("k");
     let is_of = |value: &String, nodes: &[&str]| nodes.iter().any(|at| value.ends_with(at));
     assert!(is_of(&values[0], &["0", "2", "4"]) != is_of(&values[1], &["0", "2", "4"]));
@@ -108,11 +108,12 @@ fn an_exclusive_write_waits_for_its_overloaded_coordinator() {
 fn a_condition_is_still_checked_after_a_layout_change() {
     let mut c = Cluster::at_rest_with_spares(5, 1, no_maintenance());
     let replicas = c.replicas("k");
-    let (first, second) = (replicas[0], replicas[1]);
+    let first = replicas[0];
+    let second = replicas[1];
     let create = c.submit(first, put("k", "mine").on_condition(Condition::Absent));
     c.grant_ownership();
     for other in &replicas[1..] {
-        if c.wire.iter().any(|e| e.goes(first, *other)) {
+        if c.wire.iter().any(|e| e.has_endpoints(first, *other)) {
             c.deliver(first, *other);
         }
     }
@@ -140,12 +141,12 @@ fn take(id: Option<&str>, retry: bool) -> Request {
 }
 
 #[test]
-fn the_last_item_is_taken_once() {
+fn only_one_bounded_decrement_takes_the_last_item() {
     for nodes in [3, 5] {
         let mut c = Cluster::of_kind(nodes, BucketKind::Counter);
         c.change(0, increment(2));
-        assert_eq!(c.winners(|_| take(None, false)), 2);
-        assert_eq!(c.winners(|_| take(None, false)), 0);
+        assert_eq!(c.count_successes(|_| take(None, false)), 2);
+        assert_eq!(c.count_successes(|_| take(None, false)), 0);
         assert_eq!(c.value(1), Some(Value::Counter(0)));
     }
 }
@@ -161,15 +162,15 @@ fn a_bound_holds_inside_a_map() {
             ("buyer_register", buyer),
         ]))
     };
-    assert_eq!(c.winners(|_| order(-1)), 0);
+    assert_eq!(c.count_successes(|_| order(-1)), 0);
     assert_eq!(c.value(0), None);
-    assert_eq!(c.winners(|_| order(1)), 3);
-    assert_eq!(c.winners(|_| order(-3)), 1);
+    assert_eq!(c.count_successes(|_| order(1)), 3);
+    assert_eq!(c.count_successes(|_| order(-3)), 1);
 }
 
 /// The client does not know whether the first attempt counted. It did, and took the last item.
 #[test]
-fn a_retry_of_the_last_sale_counts_once_and_succeeds() {
+fn a_retried_decrement_to_the_bound_succeeds_and_counts_once() {
     let mut c = Cluster::of_kind(3, BucketKind::Counter);
     c.change(0, increment(1));
     c.change(0, take(Some("order 17"), false));
@@ -177,6 +178,9 @@ fn a_retry_of_the_last_sale_counts_once_and_succeeds() {
         c.change(at, take(Some("order 17"), true));
     }
     let other = c.call(1, take(Some("order 18"), true));
-    assert_says(&other.why(Rejection::ConditionFailed), "value is 0");
+    assert_contains(
+        &other.rejection_message(Rejection::ConditionFailed),
+        "value is 0",
+    );
     assert_eq!(c.value(2), Some(Value::Counter(0)));
 }

@@ -231,7 +231,7 @@ fn with_large_value(kind: BucketKind) -> Cluster {
     } else {
         c = Cluster::expiring(3, kind);
         wait(&mut c, Duration::ZERO);
-        c.call(0, lasting_ttl(put("k", &"v".repeat(1_000))).with(w(3)));
+        c.call(0, with_test_ttl(put("k", &"v".repeat(1_000))).with(w(3)));
     }
     c.disconnect(2);
     c
@@ -250,7 +250,9 @@ fn run_ahead(c: &mut Cluster, ahead_ms: u64) {
 }
 
 fn replicas_without_data(c: &Cluster) -> Vec<usize> {
-    Vec::from_iter((0..3).filter(|at| is_missing_data(&c.record(*at, "k"))))
+    (0..3)
+        .filter(|at| is_missing_data(&c.record(*at, "k")))
+        .collect()
 }
 
 /// Runs for a few seconds, in which no replica confirms an expiry for another one.
@@ -325,7 +327,8 @@ fn an_exchange_neither_deletes_nor_refills_the_data_of_an_expired_redis_value() 
 fn a_replica_keeps_its_own_data_until_all_clocks_have_passed_the_expiry_time() {
     for kind in KINDS {
         let mut c = with_large_value(kind);
-        let (began_ms, complete) = (c.now_ms(), c.record(2, "k"));
+        let began_ms = c.now_ms();
+        let complete = c.record(2, "k");
         run_ahead(&mut c, 100_000);
         run_ahead(&mut c, 0);
         c.pass(TTL + SECOND - Duration::from_millis(c.now_ms() - began_ms));

@@ -35,7 +35,7 @@ fn clients_can_change_the_expiry_of_every_kind_of_value() {
         let began = c.now_ms();
         let after = |time: Duration| Some(Some(began + ms(time)));
         assert_eq!(c.call(0, touch(TTL)), absent(), "{kind}");
-        c.call(0, lasting_ttl(write(kind)).with(w(3)));
+        c.call(0, with_test_ttl(write(kind)).with(w(3)));
         assert_eq!(c.expiry(1, 3), after(TTL), "{kind}");
 
         c.change(1, touch(3 * TTL));
@@ -67,7 +67,7 @@ fn a_write_can_extend_an_expiry_without_shortening_it() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         let began = c.now_ms();
-        let at_least = |time| lasting(write(kind), ExpirySpec::MsAtLeast(ms(time))).with(w(3));
+        let at_least = |time| with_expiry(write(kind), ExpirySpec::MsAtLeast(ms(time))).with(w(3));
         for (asked, kept) in [(2 * TTL, 2 * TTL), (TTL, 2 * TTL), (3 * TTL, 3 * TTL)] {
             c.call(0, at_least(asked));
             let found = c.expiry(1, 3);
@@ -83,10 +83,10 @@ fn a_write_can_extend_an_expiry_without_shortening_it() {
 /// says whether a client also extends it there, but for a shorter time.
 fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     let mut c = Cluster::expiring(3, kind);
-    c.call(0, lasting_ttl(write(kind)).with(w(3)));
+    c.call(0, with_test_ttl(write(kind)).with(w(3)));
     let extended = c.now_ms() + ms(5 * HOUR);
     c.disconnect(2);
-    c.change(2, touch(5 * HOUR).with(alone()));
+    c.change(2, touch(5 * HOUR).with(single_replica()));
     if both_extend {
         c.change(0, expire(ExpirySpec::Ms(ms(2 * TTL))));
     }
@@ -96,7 +96,7 @@ fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     c.reconnect(2);
     // The garbage collection comes before the exchanges.
     c.run_without(2 * SECOND, is_exchange);
-    assert!((0..3).all(|at| !c.has_nothing(at, KEY)), "{kind}");
+    assert!((0..3).all(|at| !c.has_no_record(at, KEY)), "{kind}");
     c.run_for(5 * SECOND);
     for at in 0..3 {
         let found = c.expiry(at, 1);
@@ -117,7 +117,7 @@ fn a_value_that_a_disconnected_node_has_extended_is_kept() {
 }
 
 #[test]
-fn of_two_concurrent_extensions_the_longer_one_counts() {
+fn the_longer_of_two_concurrent_ttl_extensions_wins() {
     for kind in KINDS {
         extend_on_a_disconnected_node(kind, true);
     }
@@ -125,12 +125,12 @@ fn of_two_concurrent_extensions_the_longer_one_counts() {
 
 /// n2 is cut off and extends a value. Meanwhile, a client shortens its life through n0.
 #[test]
-fn a_shortening_counts_before_a_concurrent_extension() {
+fn a_ttl_reduction_wins_over_a_concurrent_extension() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
-        c.call(0, lasting_ttl(write(kind)).with(w(3)));
+        c.call(0, with_test_ttl(write(kind)).with(w(3)));
         c.disconnect(2);
-        c.change(2, touch(5 * HOUR).with(alone()));
+        c.change(2, touch(5 * HOUR).with(single_replica()));
         c.change(0, expire(ExpirySpec::Ms(1_000)));
         c.reconnect(2);
         c.run_for(5 * SECOND);
@@ -147,15 +147,15 @@ fn a_shortening_counts_before_a_concurrent_extension() {
 /// The clock of n2 is a little behind, so its expiry time is earlier than that of n0. This must not
 /// count as a shortening, or the extension through n1 would be lost.
 #[test]
-fn a_slightly_earlier_expiry_is_no_shortening() {
+fn a_slightly_earlier_expiry_is_not_a_ttl_reduction() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
-        c.call(0, lasting_ttl(write(kind)).with(w(3)));
+        c.call(0, with_test_ttl(write(kind)).with(w(3)));
         let behind = c.now_ms() - 50;
         c.set_clock_to(2, behind);
         c.disconnect(1);
         let extended = c.now_ms() + ms(5 * HOUR);
-        c.change(1, touch(5 * HOUR).with(alone()));
+        c.change(1, touch(5 * HOUR).with(single_replica()));
         c.change(2, expire(ExpirySpec::Ms(ms(TTL))));
         c.reconnect(1);
         c.run_for(5 * SECOND);
@@ -188,7 +188,7 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
     // First the old value is only hidden, and then it is deleted.
     for wait in [TTL, TTL + SKEW] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
-        c.change(0, lasting_ttl(increment(5)).with(w(3)));
+        c.change(0, with_test_ttl(increment(5)).with(w(3)));
         c.advance_clocks(wait);
         c.run_for(3 * SECOND);
         assert_eq!(c.is_gone(KEY), wait > TTL);
@@ -197,7 +197,7 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
         assert_eq!(c.expiry(2, 3), Some(None));
 
         let mut c = Cluster::expiring(3, BucketKind::Set);
-        c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
+        c.change(0, with_test_ttl(elements(&["a"], &[])).with(w(3)));
         c.advance_clocks(wait);
         c.run_for(3 * SECOND);
         c.change(1, elements(&["b"], &[]));
@@ -207,10 +207,10 @@ fn the_next_write_after_the_expiry_begins_a_new_value() {
 }
 
 #[test]
-fn a_counter_with_a_ttl_if_new_limits_a_rate() {
+fn a_counter_with_ttl_if_new_works_as_a_rate_limiter() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = |c: &mut Cluster, at: usize| {
-        let request = lasting(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
+        let request = with_expiry(increment(1), ExpirySpec::MsIfNew(ms(TTL)));
         let crdt = c.call(at, request.with(with_body())).crdt();
         (Value::decode(&crdt.value).unwrap(), crdt.expires_ms)
     };
@@ -229,12 +229,12 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
 fn a_new_counter_does_not_get_the_expiry_of_a_deleted_one() {
     for old in [ExpirySpec::Unlimited, ExpirySpec::Ms(ms(20 * HOUR))] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
-        c.change(0, lasting(increment_with_id(5, "a", false), old));
+        c.change(0, with_expiry(increment_with_id(5, "a", false), old));
         c.change(0, delete(KEY));
         let end = c.now_ms() + ms(TTL);
         for id in ["b", "c"] {
             let if_new = ExpirySpec::MsIfNew(ms(TTL));
-            c.change(0, lasting(increment_with_id(1, id, false), if_new));
+            c.change(0, with_expiry(increment_with_id(1, id, false), if_new));
         }
         assert_eq!(c.value(1), Some(Value::Counter(2)));
         assert_eq!(c.expiry(1, 3), Some(Some(end)));
@@ -248,9 +248,9 @@ fn a_new_counter_does_not_get_the_expiry_of_a_deleted_one() {
 fn an_expired_lww_value_hides_older_ones() {
     let mut c = Cluster::expiring_with(3, BucketKind::Lww, scrubbing(with_gc()));
     c.disconnect(2);
-    c.store(2, put(KEY, "older").with(alone()));
+    c.store(2, put(KEY, "older").with(single_replica()));
     c.advance_clocks(SECOND);
-    c.store(0, lasting_ttl(put(KEY, "newer")));
+    c.store(0, with_test_ttl(put(KEY, "newer")));
     c.advance_clocks(HOUR);
     c.run_for(5 * SECOND);
     assert_eq!(c.expiry(2, 1), Some(None));
@@ -268,15 +268,16 @@ fn an_expired_lww_value_hides_older_ones() {
 #[test]
 fn a_late_hint_does_not_restore_an_expired_counter() {
     let mut c = Cluster::expiring(4, BucketKind::Counter);
-    let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
+    let p = c.replicas(KEY);
+    let fallback = c.fallbacks(KEY)[0];
     c.disconnect(p[2]);
-    c.change(p[0], lasting_ttl(increment(1)).with(w(3)));
+    c.change(p[0], with_test_ttl(increment(1)).with(w(3)));
     assert_eq!(c.hints(fallback), 1);
     c.disconnect(fallback);
     c.reconnect(p[2]);
     c.run_for(SECOND);
-    let is_deleted = |c: &Cluster| p.iter().all(|at| c.has_nothing(*at, KEY));
-    assert!(!c.has_nothing(p[2], KEY));
+    let is_deleted = |c: &Cluster| p.iter().all(|at| c.has_no_record(*at, KEY));
+    assert!(!c.has_no_record(p[2], KEY));
     c.advance_clocks(TTL + SKEW);
     c.run_for(3 * SECOND);
     assert!(is_deleted(&c));
@@ -291,7 +292,7 @@ fn a_late_hint_does_not_restore_an_expired_counter() {
 #[test]
 fn the_expiry_of_an_emptied_set_does_not_apply_to_new_elements() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    c.change(0, lasting_ttl(elements(&["a"], &[])));
+    c.change(0, with_test_ttl(elements(&["a"], &[])));
     c.change(1, elements(&[], &["a"]));
     c.change(2, elements(&["b"], &[]));
     c.change(2, elements(&["c"], &[]));
@@ -306,9 +307,9 @@ fn the_expiry_of_an_emptied_set_does_not_apply_to_new_elements() {
 #[test]
 fn an_expired_value_is_deleted_with_parts_that_one_replica_has() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    c.change(0, lasting_ttl(increment(1)).with(w(3)));
+    c.change(0, with_test_ttl(increment(1)).with(w(3)));
     c.disconnect(2);
-    c.change(2, increment(1).with(alone()));
+    c.change(2, increment(1).with(single_replica()));
     c.advance_clocks(TTL + SKEW);
     c.reconnect(2);
     c.run_without(5 * SECOND, is_exchange);
@@ -321,9 +322,9 @@ fn an_expired_value_is_deleted_with_parts_that_one_replica_has() {
 #[test]
 fn a_new_set_gets_no_elements_of_the_expired_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
+    c.change(0, with_test_ttl(elements(&["a"], &[])).with(w(3)));
     c.disconnect(2);
-    c.change(2, elements(&["old"], &[]).with(alone()));
+    c.change(2, elements(&["old"], &[]).with(single_replica()));
     c.advance_clocks(TTL);
     c.change(0, elements(&["new"], &[]));
     c.reconnect(2);
@@ -336,14 +337,14 @@ fn a_new_set_gets_no_elements_of_the_expired_one() {
 fn an_element_that_survives_a_delete_keeps_the_expiry() {
     for is_extended in [false, true] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
-        c.change(0, lasting_ttl(elements(&["old"], &[])).with(w(3)));
+        c.change(0, with_test_ttl(elements(&["old"], &[])).with(w(3)));
         if is_extended {
             c.change(0, touch(5 * HOUR).with(w(3)));
             c.advance_clocks(2 * HOUR);
             c.run_for(SECOND);
         }
         c.disconnect(2);
-        c.change(2, elements(&["survives"], &[]).with(alone()));
+        c.change(2, elements(&["survives"], &[]).with(single_replica()));
         c.change(0, delete(KEY));
         c.change(0, elements(&["new"], &[]));
         c.reconnect(2);
@@ -359,9 +360,9 @@ fn an_element_that_survives_a_delete_keeps_the_expiry() {
 #[test]
 fn an_increment_does_not_restore_an_expired_part_of_a_counter() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    c.change(0, lasting_ttl(increment(5)).with(w(3)));
+    c.change(0, with_test_ttl(increment(5)).with(w(3)));
     c.disconnect(2);
-    c.change(2, increment(100).with(alone()));
+    c.change(2, increment(100).with(single_replica()));
     c.change(0, delete(KEY));
     c.change(0, increment(10));
     c.reconnect(2);
@@ -379,10 +380,10 @@ fn an_increment_does_not_restore_an_expired_part_of_a_counter() {
 fn an_increment_keeps_the_latest_expiry() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
-    c.change(0, lasting_ttl(increment(1)));
+    c.change(0, with_test_ttl(increment(1)));
     c.change(0, expire(ExpirySpec::Unlimited));
-    let later = lasting(increment(10), ExpirySpec::Ms(ms(2 * TTL)));
-    c.change(2, later.with(alone()));
+    let later = with_expiry(increment(10), ExpirySpec::Ms(ms(2 * TTL)));
+    c.change(2, later.with(single_replica()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     c.change(0, increment(1));
@@ -394,7 +395,7 @@ fn an_increment_keeps_the_latest_expiry() {
 #[test]
 fn an_emptied_set_without_an_expiry_leaves_nothing_behind() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    c.change(0, lasting_ttl(elements(&["a"], &[])));
+    c.change(0, with_test_ttl(elements(&["a"], &[])));
     c.change(0, expire(ExpirySpec::Unlimited));
     c.change(0, elements(&[], &["a"]));
     c.run_for(10 * SECOND);
@@ -406,11 +407,15 @@ fn an_emptied_set_without_an_expiry_leaves_nothing_behind() {
 #[test]
 fn a_fallback_does_not_change_expiries() {
     let mut c = Cluster::collecting(4);
-    let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
+    let p = c.replicas(KEY);
+    let fallback = c.fallbacks(KEY)[0];
     c.disconnect(p[2]);
-    c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
+    c.store(p[0], with_test_ttl(put(KEY, "v")).with(w(3)));
     c.disconnect(fallback);
-    let rejected = c.rejected(fallback, touch(5 * HOUR).with(alone().sloppy(true)));
+    let rejected = c.rejected(
+        fallback,
+        touch(5 * HOUR).with(single_replica().sloppy(true)),
+    );
     assert_matches!(rejected, Rejection::Unavailable { .. });
 }
 
@@ -420,9 +425,10 @@ fn a_fallback_does_not_change_expiries() {
 fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
     for ends in [true, false] {
         let mut c = Cluster::expiring(4, BucketKind::Set);
-        let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
+        let p = c.replicas(KEY);
+        let fallback = c.fallbacks(KEY)[0];
         c.disconnect(p[2]);
-        c.change(p[0], lasting_ttl(elements(&["a"], &[])).with(w(3)));
+        c.change(p[0], with_test_ttl(elements(&["a"], &[])).with(w(3)));
         c.disconnect(fallback);
         let extended = ends.then(|| c.now_ms() + ms(5 * HOUR));
         let lifetime = if ends {
@@ -430,13 +436,13 @@ fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
         } else {
             ExpirySpec::Unlimited
         };
-        let write = lasting(elements(&["b"], &[]), lifetime);
-        c.change(fallback, write.with(alone().sloppy(true)));
+        let write = with_expiry(elements(&["b"], &[]), lifetime);
+        c.change(fallback, write.with(single_replica().sloppy(true)));
         c.reconnect(p[2]);
         c.run_for(2 * SECOND);
         c.advance_clocks(TTL + SKEW);
         c.run_for(5 * SECOND);
-        assert!(p.iter().all(|at| c.has_nothing(*at, KEY)));
+        assert!(p.iter().all(|at| c.has_no_record(*at, KEY)));
 
         c.reconnect(fallback);
         c.run_for(5 * SECOND);
@@ -457,14 +463,14 @@ fn a_write_through_a_stale_replica_keeps_what_was_extended() {
     for (write, expected) in writes {
         for (extends, stale, is_back) in [(0, 2, false), (0, 2, true), (2, 0, false)] {
             let mut c = Cluster::expiring(3, BucketKind::Set);
-            c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
+            c.change(0, with_test_ttl(elements(&["a"], &[])).with(w(3)));
             c.disconnect(2);
-            c.change(extends, touch(5 * HOUR).with(alone()));
+            c.change(extends, touch(5 * HOUR).with(single_replica()));
             c.advance_clocks(TTL);
             if is_back {
                 c.reconnect(2);
             }
-            c.change(stale, write.clone().with(alone()));
+            c.change(stale, write.clone().with(single_replica()));
             if !is_back {
                 c.reconnect(2);
             }
@@ -490,17 +496,17 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
                 c.settle_without(is_exchange);
                 assert_eq!(c.response_to(written), Some(&changed()));
             } else {
-                c.change(2, second.with(alone()));
+                c.change(2, second.with(single_replica()));
                 c.reconnect(2);
                 c.run_for(5 * SECOND);
             }
             c
         };
-        let limited = |by| lasting(increment(by), ExpirySpec::MsIfNew(ms(TTL)));
+        let limited = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(TTL)));
         let mut c = begin(BucketKind::Counter, limited(100), limited(1));
         assert_eq!(c.value(0), Some(Value::Counter(1)));
 
-        let first = lasting_ttl(elements(&["a"], &[]));
+        let first = with_test_ttl(elements(&["a"], &[]));
         let mut c = begin(BucketKind::Set, first, elements(&["b"], &[]));
         assert_eq!(c.value(0), set(&["b"]));
         // The new element stays when the replicas delete the expired one.
@@ -515,11 +521,11 @@ fn a_new_value_through_a_replica_that_missed_the_expired_one_is_separate() {
 #[test]
 fn clients_can_write_while_replicas_delete_an_expired_value() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
+    c.change(0, with_test_ttl(elements(&["a"], &[])).with(w(3)));
     c.advance_clocks(TTL + SKEW);
     let stays = |e: &Envelope| is_purge(e) && e.to != 1;
     c.run_without(2 * SECOND, stays);
-    let is_deleted: Vec<bool> = (0..3).map(|at| c.has_nothing(at, KEY)).collect();
+    let is_deleted: Vec<bool> = (0..3).map(|at| c.has_no_record(at, KEY)).collect();
     assert_eq!(is_deleted, [false, true, false]);
     for (request, expected) in [
         (elements(&[], &["a"]), changed()),
@@ -537,8 +543,8 @@ fn clients_can_write_while_replicas_delete_an_expired_value() {
 #[test]
 fn an_expiry_is_stored_only_if_there_is_a_value_and_a_time() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
-    c.change(0, lasting_ttl(elements(&[], &["a"])));
-    c.change(0, lasting_ttl(change(&Operation::Delete)));
+    c.change(0, with_test_ttl(elements(&[], &["a"])));
+    c.change(0, with_test_ttl(change(&Operation::Delete)));
     assert!(c.is_gone(KEY));
     for kind in KINDS.into_iter().filter(|kind| kind.is_crdt()) {
         let mut c = Cluster::expiring(3, kind);
@@ -559,9 +565,9 @@ fn a_put_keeps_an_expiry_that_its_coordinator_missed() {
         c.disconnect(2);
         let context = c.call(0, put(KEY, "first")).context();
         c.reconnect(2);
-        let mut second = lasting(put(KEY, "second"), lifetime);
+        let mut second = with_expiry(put(KEY, "second"), lifetime);
         if has_context {
-            second = second.having_seen(&context);
+            second = second.with_context(&context);
         }
         let stored = c.submit(2, second);
         c.settle_without(is_exchange);
@@ -584,7 +590,7 @@ fn a_session_still_sees_a_value_that_it_has_extended() {
         c.settle_without(is_exchange);
         session.receive(c, caller)
     };
-    in_session(&mut c, 0, lasting_ttl(put(KEY, "v")).with(w(3)));
+    in_session(&mut c, 0, with_test_ttl(put(KEY, "v")).with(w(3)));
     c.disconnect(2);
     // The first change leaves the expiry time as it is. Its response belongs to the session too.
     for time in [SECOND, HOUR] {
@@ -608,7 +614,7 @@ fn any_number_of_expired_lww_values_is_deleted() {
     let left = |c: &Cluster| c.disks[0].keys(Family::Records).len();
     c.quietly(|c| {
         for i in 0..6_000 {
-            c.store(0, lasting_ttl(put(&format!("k{i}"), "v")).with(w(3)));
+            c.store(0, with_test_ttl(put(&format!("k{i}"), "v")).with(w(3)));
         }
         assert_eq!(left(c), 6_000);
         c.advance_clocks(25 * HOUR);

@@ -9,8 +9,10 @@ use crate::harness::*;
 
 /// What an explanation says about a replica.
 fn of(explanation: &Explanation, node: usize) -> &ReplicaTrace {
-    let mut replicas = explanation.replicas.iter();
-    let replica = replicas.find(|r| r.node == format!("n{node}"));
+    let replica = explanation
+        .replicas
+        .iter()
+        .find(|r| r.node == format!("n{node}"));
     replica.expect("it is a replica")
 }
 
@@ -23,7 +25,8 @@ fn steps(explanation: &Explanation, node: usize) -> Vec<&str> {
 #[test]
 fn a_read_explains_its_replicas_and_repairs() {
     let mut c = Cluster::of(3);
-    let (d, e) = (foreign(1), foreign(2));
+    let d = foreign_dot(1);
+    let e = foreign_dot(2);
     c.store_record(0, "k", &record_with(&[(e, "new")], &[d]));
     c.store_record(1, "k", &record_with(&[(d, "old")], &[]));
     c.store_record(2, "k", &record_with(&[(e, "new")], &[d]));
@@ -88,7 +91,9 @@ fn the_replicas_come_in_the_order_of_the_preference_list() {
 #[test]
 fn siblings_are_explained_by_the_responses_of_the_replicas() {
     let mut c = Cluster::of(3);
-    let (a, b, gone) = (foreign(5), foreign(9), foreign(3));
+    let a = foreign_dot(5);
+    let b = foreign_dot(9);
+    let gone = foreign_dot(3);
     c.store_record(0, "k", &record_with(&[(a, "a")], &[gone]));
     c.store_record(1, "k", &record_with(&[(b, "b")], &[]));
     let (_, explanation) = c.call(0, get("k").with(r(3)).explained()).explained();
@@ -99,10 +104,10 @@ fn siblings_are_explained_by_the_responses_of_the_replicas() {
         of_a.starts_with(&format!("version {a} is a sibling")),
         "{of_a}"
     );
-    assert_says(&of_a, &format!("concurrent with {b}"));
-    assert_says(&of_a, "returned by n0, missing on n");
-    assert_says(&of_a, "tombstones for this actor: 3");
-    assert_says(&of_b, "returned by n1");
+    assert_contains(&of_a, &format!("concurrent with {b}"));
+    assert_contains(&of_a, "returned by n0, missing on n");
+    assert_contains(&of_a, "tombstones for this actor: 3");
+    assert_contains(&of_b, "returned by n1");
 
     // If the digests agree, their replicas confirm every value.
     let (_, explanation) = c.call(2, get("k").with(r(3)).explained()).explained();
@@ -110,7 +115,7 @@ fn siblings_are_explained_by_the_responses_of_the_replicas() {
     for sentence in &explanation.siblings {
         assert!(!sentence.contains("missing on"), "{sentence}");
         for node in ["n0", "n1", "n2"] {
-            assert_says(&sentence, node);
+            assert_contains(&sentence, node);
         }
     }
 }
@@ -119,7 +124,7 @@ fn siblings_are_explained_by_the_responses_of_the_replicas() {
 fn a_put_explains_why_it_has_siblings() {
     let mut c = Cluster::of(3);
     let seen = c.call(0, put("k", "first")).context();
-    let blind = put("k", "blind").keeping_all().with(w(3));
+    let blind = put("k", "blind").with_empty_context().with(w(3));
     let (response, explanation) = c.call(0, blind.explained()).explained();
     assert!(response.is_written());
     assert_eq!(explanation.needed, ["w=3 of 3"]);
@@ -127,14 +132,14 @@ fn a_put_explains_why_it_has_siblings() {
     assert!((0..3).all(|at| steps(&explanation, at) == written));
     let text = explanation.siblings.join("\n");
     assert_eq!(explanation.siblings.len(), 2);
-    assert_says(&text, "empty causal context");
-    assert_says(&text, "not covered by the causal context");
+    assert_contains(&text, "empty causal context");
+    assert_contains(&text, "not covered by the causal context");
 
-    let half = c.call(0, put("k", "half").having_seen(&seen).explained());
+    let half = c.call(0, put("k", "half").with_context(&seen).explained());
     let (_, explanation) = half.explained();
     let text = explanation.siblings.join("\n");
-    assert_says(&text, ": supersedes ");
-    assert_says(&text, "not covered by the causal context");
+    assert_contains(&text, ": supersedes ");
+    assert_contains(&text, "not covered by the causal context");
 }
 
 #[test]
@@ -172,7 +177,11 @@ fn failed_requests_are_explained() {
     let (response, explanation) = c.response(write).explained();
     assert_matches!(response, Response::QuorumTimeout(_));
     assert_eq!(steps(&explanation, 1), ["write sent", "stored and synced"]);
-    let kinds = Vec::from_iter(of(&explanation, 2).steps.iter().map(|step| step.kind));
+    let kinds: Vec<_> = of(&explanation, 2)
+        .steps
+        .iter()
+        .map(|step| step.kind)
+        .collect();
     assert_eq!(kinds, [StepKind::WriteSent, StepKind::Unreachable]);
     let down: Vec<bool> = explanation.replicas.iter().map(|r| !r.up).collect();
     assert_eq!(down.iter().filter(|down| **down).count(), 1);

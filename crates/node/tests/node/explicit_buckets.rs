@@ -37,7 +37,7 @@ fn assert_written(c: &mut Cluster, at: usize, write: Request) {
 
 fn assert_not_found(c: &mut Cluster, at: usize, write: Request) {
     let rejection = c.call_and_wait(at, write).rejection();
-    assert_says(&rejection, "bucket not found");
+    assert_contains(&rejection, "bucket not found");
     assert_matches!(rejection, Rejection::NotFound(_));
 }
 
@@ -91,8 +91,12 @@ fn an_explicit_bucket_supersedes_an_automatic_database_that_stays_exportable() {
 fn deliver_automatic_creation(c: &mut Cluster) {
     let mut other = cluster();
     other.call_and_wait(0, auto_create()).bucket();
-    let entries = other.nodes[0].inspect().buckets().into_iter();
-    let automatic = Vec::from_iter(entries.filter(|entry| entry.name == DATABASE));
+    let automatic: Vec<_> = other.nodes[0]
+        .inspect()
+        .buckets()
+        .into_iter()
+        .filter(|entry| entry.name == DATABASE)
+        .collect();
     for at in 0..3 {
         let table = ReplicaReply::Buckets(Some(automatic.clone()));
         let message = Message::Reply(RequestId(u64::MAX), table);
@@ -120,7 +124,7 @@ fn a_multi_value_bucket_with_a_database_name_can_be_created_only_while_it_is_emp
     assert_written(&mut c, 0, put("early", "v").in_bucket(DATABASE));
     c.run_for(2 * SECOND);
     let response = c.call_and_wait(0, bucket(DATABASE, create()));
-    assert_says(&response.rejection(), "redis database name");
+    assert_contains(&response.rejection(), "redis database name");
     assert_eq!(keys(&mut c, DATABASE), ["early"]);
 }
 

@@ -14,11 +14,11 @@ use crate::harness::*;
 const LIFE: Duration = Duration::from_secs(2);
 
 fn short(request: Request) -> Request {
-    lasting(request, ExpirySpec::MsIfNew(ms(LIFE)))
+    with_expiry(request, ExpirySpec::MsIfNew(ms(LIFE)))
 }
 
 fn cluster(kind: BucketKind) -> Cluster {
-    Cluster::expiring_with(3, kind, no_maintenance()).rested()
+    Cluster::expiring_with(3, kind, no_maintenance()).warmed_up()
 }
 
 /// n0 and n1 extend the value of [`KEY`]. n2 misses that, and the old expiry time passes.
@@ -36,7 +36,7 @@ fn a_put_keeps_an_extended_sibling() {
     let mut c = cluster(BucketKind::MultiValue);
     c.store(0, short(put(KEY, "extended")).with(w(3)));
     extend_without_n2(&mut c);
-    c.store(2, put(KEY, "new").keeping_all());
+    c.store(2, put(KEY, "new").with_empty_context());
     assert_eq!(c.read_all(KEY), ["extended", "new"]);
 }
 
@@ -46,8 +46,8 @@ fn a_put_keeps_an_extended_sibling() {
 fn a_put_that_keeps_siblings_carries_no_tombstones_of_its_read() {
     let mut c = cluster(BucketKind::MultiValue);
     let old = c.store(0, put(KEY, "old").with(w(3))).context();
-    c.store(0, short(put(KEY, "short")).keeping_all().with(w(3)));
-    c.submit(0, put(KEY, "new").having_seen(&old));
+    c.store(0, short(put(KEY, "short")).with_empty_context().with(w(3)));
+    c.submit(0, put(KEY, "new").with_context(&old));
     c.settle_without(|e| e.to == 1);
     c.lose(0, 1);
     c.run_for(LIFE);
@@ -61,7 +61,7 @@ fn a_put_does_not_remove_an_expired_copy_of_a_replaced_value() {
     let mut c = cluster(BucketKind::MultiValue);
     let old = c.store(0, short(put(KEY, "old")).with(w(3))).context();
     extend_without_n2(&mut c);
-    c.submit(0, put(KEY, "new").having_seen(&old));
+    c.submit(0, put(KEY, "new").with_context(&old));
     c.settle_without(|e| e.to == 2);
     c.lose(0, 2);
     assert_put_removes_no_replaced_value(&mut c, &old);
@@ -69,12 +69,12 @@ fn a_put_does_not_remove_an_expired_copy_of_a_replaced_value() {
 
 /// n2 coordinates a put that reads first. No merge may remove `old` without bringing "new".
 fn assert_put_removes_no_replaced_value(c: &mut Cluster, old: &Bytes) {
-    c.submit(2, put(KEY, "other").keeping_all());
+    c.submit(2, put(KEY, "other").with_empty_context());
     assert_eq!(c.in_flight(is_read), 1);
     c.settle_without(is_merge);
     let merges = c.hold(is_merge);
     assert!(!merges.is_empty());
-    let old = c.opened(KEY, old);
+    let old = c.context_dots(KEY, old);
     for merge in merges.iter().filter_map(Envelope::as_merge) {
         let change = Record::decode(&merge.changes[0].record).unwrap();
         let replaces_old = change.live().iter().any(|s| s.payload == payload("new"));
@@ -88,7 +88,10 @@ fn a_batch_reads_only_its_expired_keys() {
     let other = format!("{KEY}/other");
     c.store(0, short(put(KEY, "extended")).with(w(3)));
     extend_without_n2(&mut c);
-    let caller = c.submit(2, batch(&[put(&other, "v"), put(KEY, "new")]).keeping_all());
+    let caller = c.submit(
+        2,
+        batch(&[put(&other, "v"), put(KEY, "new")]).with_empty_context(),
+    );
     assert_eq!(c.in_flight(is_read), 1);
     c.wait_for(caller);
     assert_eq!(c.read_all(KEY), ["extended", "new"]);
@@ -123,14 +126,15 @@ fn operations_continue_an_extended_counter_set_or_map() {
 #[test]
 fn a_full_set_does_not_make_room_by_removing_extended_elements() {
     let add = |numbers: std::ops::Range<u32>| {
-        let (add, remove) = (numbers.map(|i| i.to_string()).collect(), Vec::new());
+        let add = numbers.map(|i| i.to_string()).collect();
+        let remove = Vec::new();
         change(&Operation::Change { add, remove })
     };
     let mut c = cluster(BucketKind::Set);
     c.quietly(|c| {
         c.change(0, short(add(0..6_000)).with(w(3)));
         extend_without_n2(c);
-        assert_says(&c.rejected(2, add(6_000..12_000)), "(limit 10000)");
+        assert_contains(&c.rejected(2, add(6_000..12_000)), "(limit 10000)");
         assert!(matches!(c.value(0), Some(Value::Set(all)) if all.len() == 6_000));
     });
 }
@@ -174,7 +178,7 @@ fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
         let mut c = cluster(kind);
         let write = match kind {
             BucketKind::Redis => run(KEY, "SET v EX 2"),
-            _ => lasting(put(KEY, "v"), ExpirySpec::Ms(ms(LIFE))),
+            _ => with_expiry(put(KEY, "v"), ExpirySpec::Ms(ms(LIFE))),
         };
         let at = c.replicas(KEY)[0];
         c.call(at, write.clone());
@@ -198,7 +202,7 @@ fn the_owner_in_a_single_region_reads_nothing_for_an_expired_redis_value() {
 }
 
 #[test]
-fn a_write_goes_on_if_the_other_replicas_do_not_respond_to_its_read() {
+fn a_write_proceeds_if_its_pre_read_gets_no_responses() {
     let mut c = cluster(BucketKind::Counter);
     c.change(0, short(increment(5)).with(w(3)));
     c.run_for(LIFE);

@@ -30,13 +30,13 @@ fn a_full_disk_does_not_delay_exchanges_of_other_nodes() {
     let mut c = Cluster::with_maintenance(3, limits);
     c.quietly(|c| c.run_in_steps(SECOND, MS));
 
-    c.free_bytes(1, 1);
+    c.set_free_bytes(1, 1);
     let keys = keys(&c);
     c.quietly(|c| {
-        c.store_record(0, &keys[0], &record_with(&[(foreign(1), "early")], &[]));
+        c.store_record(0, &keys[0], &record_with(&[(foreign_dot(1), "early")], &[]));
         c.run_in_steps(10 * SECOND, MS);
         for (key, counter) in keys.iter().zip(2..).skip(1) {
-            c.store_record(0, key, &record_with(&[(foreign(counter), "late")], &[]));
+            c.store_record(0, key, &record_with(&[(foreign_dot(counter), "late")], &[]));
         }
         c.run_in_steps(20 * SECOND, MS);
     });
@@ -46,7 +46,7 @@ fn a_full_disk_does_not_delay_exchanges_of_other_nodes() {
     };
     assert_eq!(lack(&c, 2), [""; 0], "n2 lacks these");
     assert_eq!(lack(&c, 1), keys, "n1 has no room");
-    c.free_bytes(1, 1_000_000);
+    c.set_free_bytes(1, 1_000_000);
     c.quietly(|c| c.run_in_steps(20 * SECOND, MS));
     assert_eq!(lack(&c, 1), [""; 0], "n1 lacks these");
 }

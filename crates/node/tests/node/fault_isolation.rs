@@ -19,13 +19,13 @@ fn a_corrupt_hint_does_not_hold_up_later_ones() {
         assert!(c.disks[3].corrupt(Family::Hints, row));
     }
     c.open_links(2);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 2);
     let has = |c: &Cluster, key: &&String| c.live(2, key) == ["v"];
     assert_eq!(keys.iter().filter(|key| has(&c, key)).count(), 10);
     // The corrupt hints are still there, and are tried again.
     c.disks[3].heal(Family::Hints);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     assert!(keys.iter().all(|key| has(&c, &key)));
 }
@@ -43,11 +43,13 @@ fn records_that_cannot_be_repaired_do_not_hold_up_others() {
     let (partition, down, last) = nodes.max().expect("there are keys");
     let at = (down + 1) % 4;
     let keys = (0..).map(|i| format!("other-{i}"));
-    let stuck = keys.filter(|key| {
-        let replicas = c.replicas(key);
-        c.vnode(key).partition < partition && replicas.contains(&down) && replicas.contains(&at)
-    });
-    let stuck: Vec<String> = stuck.take(40).collect();
+    let stuck: Vec<String> = keys
+        .filter(|key| {
+            let replicas = c.replicas(key);
+            c.vnode(key).partition < partition && replicas.contains(&down) && replicas.contains(&at)
+        })
+        .take(40)
+        .collect();
     c.quietly(|c| {
         for key in stuck.iter().chain([&last]) {
             c.store(at, put(key, "v").with(w(3)));
@@ -60,10 +62,10 @@ fn records_that_cannot_be_repaired_do_not_hold_up_others() {
     }
     c.run_for(3 * SECOND);
     assert_eq!(c.live(at, &last), ["v"]);
-    assert_eq!(c.counted(at, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(at, "CorruptionRepaired"), 1);
     c.reconnect(down);
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(at, "CorruptionRepaired"), 41);
+    assert_eq!(c.event_count(at, "CorruptionRepaired"), 41);
 }
 
 /// The other replica of an exchange has a corrupt record, which cannot be repaired while the third
@@ -74,9 +76,9 @@ fn a_corrupt_record_does_not_hold_up_an_exchange() {
     let keys = sorted(c.keys_of_one_partition(9));
     c.disconnect(2);
     for (i, key) in keys.iter().enumerate() {
-        let dot = foreign(i as u64 + 1);
+        let dot = foreign_dot(i as u64 + 1);
         c.store_record(1, key, &record_with(&[(dot, "old")], &[]));
-        let new = foreign(i as u64 + 100);
+        let new = foreign_dot(i as u64 + 100);
         c.store_record(0, key, &record_with(&[(new, "new")], &[dot]));
     }
     c.corrupt(1, Family::Records, &keys[4]);
@@ -86,7 +88,7 @@ fn a_corrupt_record_does_not_hold_up_an_exchange() {
         assert_eq!(c.live(1, key), ["new"], "{key}");
     }
     // Such an exchange is not complete, and is repeated.
-    assert!(c.counted(0, "ExchangeInterrupted") > 0);
+    assert!(c.event_count(0, "ExchangeInterrupted") > 0);
     c.reconnect(2);
     c.run_for(3 * SECOND);
     assert_eq!(c.live(1, &keys[4]), ["new"]);
@@ -106,7 +108,7 @@ fn a_corrupt_block_of_expiries_does_not_stop_the_sweep() {
 fn sweep_with_a_corrupt_expiry(is_block: bool) {
     let mut c = Cluster::collecting(3);
     for key in ["a", "b", "c"] {
-        c.store(0, lasting_ttl(put(key, "v")).with(w(3)));
+        c.store(0, with_test_ttl(put(key, "v")).with(w(3)));
         c.advance_clocks(SECOND);
     }
     // If one sweep finds an expired value, all replicas delete it.
@@ -123,7 +125,7 @@ fn sweep_with_a_corrupt_expiry(is_block: bool) {
     c.run_for(3 * SECOND);
     for at in 0..3 {
         for key in ["b", "c"] {
-            assert!(c.has_nothing(at, key), "{key}");
+            assert!(c.has_no_record(at, key), "{key}");
         }
         c.disks[at].heal(Family::Expiries);
         assert_eq!(c.rows(at, Family::Expiries), 1);
@@ -144,7 +146,7 @@ fn a_corrupt_row_of_the_tombstone_index_is_written_again() {
     c.reboot(1);
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        assert!(keys.iter().all(|key| c.has_nothing(at, key)));
+        assert!(keys.iter().all(|key| c.has_no_record(at, key)));
     }
 }
 
@@ -152,8 +154,9 @@ fn a_corrupt_row_of_the_tombstone_index_is_written_again() {
 fn a_node_starts_with_a_corrupt_block_in_the_tombstone_index() {
     let mut c = Cluster::at_rest(3, with_gc());
     let mut others = (0..).map(|i| format!("other-{i}"));
-    let other = others.find(|key| c.vnode(key) != c.vnode("k"));
-    let other = other.expect("a key in another partition");
+    let other = others
+        .find(|key| c.vnode(key) != c.vnode("k"))
+        .expect("a key in another partition");
     for key in ["k", &other] {
         c.store(0, put(key, "v").with(w(3)));
         c.store(0, delete(key).with(w(3)));
@@ -162,5 +165,5 @@ fn a_node_starts_with_a_corrupt_block_in_the_tombstone_index() {
     c.disks[1].hide_corrupt_keys();
     c.reboot(1);
     c.run_for(5 * SECOND);
-    assert!(c.has_nothing(1, &other));
+    assert!(c.has_no_record(1, &other));
 }

@@ -33,7 +33,7 @@ fn upgrade(c: &Cluster) -> Request {
 fn old(spares: usize) -> Cluster {
     let regions = vec!["here"; 5 + spares];
     let c = Cluster::with_spares(&regions, 5, no_maintenance());
-    c.comparing_tables().rested()
+    c.comparing_tables().warmed_up()
 }
 
 fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
@@ -48,15 +48,17 @@ fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
 }
 
 #[test]
-fn the_level_rises_once_all_nodes_know_it() {
+fn the_feature_level_rises_once_all_nodes_support_it() {
     let mut c = old(0);
     update(&mut c, 0..4);
     assert_eq!(
         c.call(0, new_bucket()).blocker(),
         ChangeBlocker::FeatureLevel
     );
-    let why = c.call(0, upgrade(&c)).why(Rejection::Conflict);
-    assert_says(&why, "n4 does not support level 2");
+    let why = c
+        .call(0, upgrade(&c))
+        .rejection_message(Rejection::Conflict);
+    assert_contains(&why, "n4 does not support level 2");
     // The rejected request has marked no disk. So all nodes can still go back.
     assert!(c.disks.iter().all(|disk| disk.feature_level() == 1));
 
@@ -64,8 +66,10 @@ fn the_level_rises_once_all_nodes_know_it() {
     c.apply(0, upgrade(&c));
     assert!(c.disks.iter().all(|disk| disk.feature_level() == 2));
     // Until the change is complete, a node may still have the old layout on its disk.
-    let why = c.call(0, new_bucket()).why(Rejection::Conflict);
-    assert_says(&why, "cluster has feature level 1");
+    let why = c
+        .call(0, new_bucket())
+        .rejection_message(Rejection::Conflict);
+    assert_contains(&why, "cluster has feature level 1");
     c.run_for(20 * SECOND);
     assert!((0..5).all(|at| c.versions(at) == (2, None)));
     let caller = c.submit(0, new_bucket());

@@ -35,7 +35,7 @@ fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
     let seen = c.call(0, get(KEY)).context();
     let (leaving, rest) = leave_uninformed(&mut c);
     let is_of_write = |e: &Envelope| e.as_merge().is_some_and(|m| m.changes[0].key == KEY);
-    c.submit(leaving, put(KEY, "new").having_seen(&seen).with(w(3)));
+    c.submit(leaving, put(KEY, "new").with_context(&seen).with(w(3)));
     c.run_without(20 * SECOND, |e| {
         is_layout_update_for(leaving, e) || is_of_write(e)
     });
@@ -43,7 +43,7 @@ fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
     c.wire.retain(|e| !is_of_write(e));
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(leaving), (2, None));
-    assert!(c.has_nothing(leaving, KEY));
+    assert!(c.has_no_record(leaving, KEY));
     assert_eq!(c.read(rest[0], get(KEY).with(r(3))), ["new"]);
 }
 
@@ -53,7 +53,8 @@ fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
 fn a_tombstone_that_only_a_leaving_replica_has_is_not_lost() {
     let mut c = Cluster::at_rest_with_spares(5, 1, no_maintenance());
     let (leaving, _) = leave_uninformed(&mut c);
-    let (old, new) = (foreign(1), foreign(3));
+    let old = foreign_dot(1);
+    let new = foreign_dot(3);
     let newest = c.nodes[leaving].layouts().newest().clone();
     c.layout = newest;
     let stays = c.replicas(KEY);
@@ -76,9 +77,9 @@ fn a_final_sync_waits_until_full_replicas_have_stored_it() {
     c.layout = c.nodes[leaving].layouts().newest().clone();
     let stays = c.replicas(KEY);
     for at in &stays {
-        c.free_bytes(*at, 0);
+        c.set_free_bytes(*at, 0);
     }
-    c.store_record(leaving, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(leaving, KEY, &record_with(&[(foreign_dot(1), "v")], &[]));
     c.run_for(20 * SECOND);
     assert_eq!(c.live(leaving, KEY), ["v"]);
     let progress = crate::full_disks::progress(&mut c, rest[0]);
@@ -88,10 +89,10 @@ fn a_final_sync_waits_until_full_replicas_have_stored_it() {
         "{stalls:?}"
     );
     let unfinished = format!("Final sync pending on {}.", node_spec(leaving, "").name);
-    assert_says(&progress.describe_unfinished().unwrap(), &unfinished);
+    assert_contains(&progress.describe_unfinished().unwrap(), &unfinished);
     // The reserve is enough.
     for at in &stays {
-        c.free_bytes(*at, 99);
+        c.set_free_bytes(*at, 99);
     }
     c.run_for(20 * SECOND);
     assert_eq!(c.versions(leaving), (2, None));

@@ -60,7 +60,7 @@ fn a_forwarded_request_goes_to_the_replicas_of_the_new_layout() {
 
 /// All candidates reject the write because of their layouts, and never tell which these are.
 #[test]
-fn a_write_that_waits_for_layouts_in_vain_has_stored_nothing() {
+fn a_write_that_times_out_waiting_for_layouts_stores_nothing() {
     let mut c = Cluster::at_rest_with_spares(5, 0, no_maintenance());
     let at = other_node(&c);
     let caller = c.submit_within(at, 1_000, put(KEY, "v"));

@@ -38,8 +38,8 @@ fn nodes_that_all_start_on_a_full_disk_serve_strict_reads() {
 fn a_write_that_needs_a_full_disk_is_rejected_before_it_is_stored() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("old", "v").with(w(3)));
-    c.free_bytes(1, 99);
-    c.free_bytes(2, 99);
+    c.set_free_bytes(1, 99);
+    c.set_free_bytes(2, 99);
 
     // The coordinator has not heard of the disks yet.
     let missed = c.call(0, put("early", "v")).timeout();
@@ -56,7 +56,7 @@ fn a_write_that_needs_a_full_disk_is_rejected_before_it_is_stored() {
         c.store(0, request);
     }
 
-    c.free_bytes(1, 100);
+    c.set_free_bytes(1, 100);
     c.pass(Duration::ZERO);
     c.settle();
     c.store(0, put("new", "v"));
@@ -132,7 +132,8 @@ fn assert_waits_for(c: &mut Cluster, node: usize, code: WarningCode) {
 
 #[track_caller]
 fn assert_stall(progress: &LayoutProgress, node: usize, code: WarningCode) {
-    let (name, stalls) = (node_spec(node, "").name, progress.stalls());
+    let name = node_spec(node, "").name;
+    let stalls = progress.stalls();
     let stall = stalls.iter().find(|stall| stall.nodes.contains(&name));
     assert_eq!(stall.map(|stall| stall.code), Some(code), "{stalls:?}");
 }
@@ -140,10 +141,10 @@ fn assert_stall(progress: &LayoutProgress, node: usize, code: WarningCode) {
 #[test]
 fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
     let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
-    c.store_record(2, KEY, &record_with(&[(foreign(1), "a")], &[]));
+    c.store_record(2, KEY, &record_with(&[(foreign_dot(1), "a")], &[]));
     fill(&mut c, 2, 100_000);
     for at in [0, 1] {
-        c.store_record(at, KEY, &record_with(&[(foreign(3), "b")], &[]));
+        c.store_record(at, KEY, &record_with(&[(foreign_dot(3), "b")], &[]));
     }
     // The change waits for node 3, so node 2 has not handed over anything yet.
     c.disconnect(3);
@@ -159,7 +160,8 @@ fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
 #[test]
 fn a_full_source_that_is_behind_and_has_lost_a_value_does_not_block_a_bootstrap() {
     let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
-    let (a, b) = ((foreign(1), "a"), (foreign(3), "b"));
+    let a = (foreign_dot(1), "a");
+    let b = (foreign_dot(3), "b");
     c.store_record(2, KEY, &record_with(&[a], &[]));
     fill(&mut c, 2, 100_000);
     lose_record(&c.disks[2], KEY, true);
@@ -176,7 +178,7 @@ fn a_full_source_that_is_behind_and_has_lost_a_value_does_not_block_a_bootstrap(
 }
 
 #[test]
-fn full_nodes_that_stay_catch_up_in_their_reserve() {
+fn remaining_full_nodes_catch_up_using_their_disk_reserve() {
     let (mut c, keys) = with_one_behind(100_000);
     fill(&mut c, 0, 0);
     fill(&mut c, 1, 0);
@@ -186,7 +188,7 @@ fn full_nodes_that_stay_catch_up_in_their_reserve() {
 
 /// Rule R4: the node must not count as bootstrapped while it lacks acknowledged writes.
 #[test]
-fn a_node_that_lacks_more_than_its_reserve_takes_is_named_and_can_leave() {
+fn a_node_whose_backlog_exceeds_its_reserve_is_reported_and_can_leave() {
     let (mut c, keys) = with_one_behind(1);
     change_to(&mut c, 2, &[0, 1, 2, 3]);
     assert_eq!(count_on(&c, 2, &keys), 1);
@@ -194,7 +196,7 @@ fn a_node_that_lacks_more_than_its_reserve_takes_is_named_and_can_leave() {
     assert_waits_for(&mut c, 2, WarningCode::DiskFull);
     let nodes = progress(&mut c, 0).nodes;
     assert_eq!(
-        Vec::from_iter(nodes.iter().map(|n| n.bootstrapped)),
+        nodes.iter().map(|n| n.bootstrapped).collect::<Vec<_>>(),
         [true, true, false, true]
     );
     change_to(&mut c, 3, &[0, 1, 3]);
@@ -304,7 +306,7 @@ fn a_repair_names_a_full_replica_that_has_stored_nothing() {
         panic!("the repair has not ended: {response:?}");
     };
     assert_eq!(count_on(&c, 2, &keys), 0);
-    assert_says(
+    assert_contains(
         &done.unfinished.join("\n"),
         "repair may be incomplete on n2",
     );
@@ -334,7 +336,7 @@ fn full_disks_accept_a_batch_that_adds_no_data() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let both = |line: &str| batch(&[run("{t}a", line), run("{t}b", line)]).with(w(3));
     c.call(0, both("SET v"));
-    (0..3).for_each(|at| c.free_bytes(at, 0));
+    (0..3).for_each(|at| c.set_free_bytes(at, 0));
     c.run_for(SECOND);
     assert_matches!(c.call(0, both("DEL")), Response::Keys(_));
 }

@@ -67,7 +67,7 @@ fn get_with_a_stale_replica() {
     c.quietly(|c| {
         let seen = c.call(0, get("milk")).context();
         c.down(0, 1);
-        c.store(0, put("milk", "two litres").having_seen(&seen));
+        c.store(0, put("milk", "two litres").with_context(&seen));
         c.up(0, 1);
     });
     c.note("-- n1 missed the last put");
@@ -106,7 +106,10 @@ fn puts_without_a_context() {
     c.store(1, put("milk", "four litres"));
     let both = c.call(2, get("milk")).context();
     let options = with_body();
-    c.call(0, put("milk", "all of it").having_seen(&both).with(options));
+    c.call(
+        0,
+        put("milk", "all of it").with_context(&both).with(options),
+    );
     c.call(1, get("milk"));
     golden("puts_without_a_context", &c);
 }

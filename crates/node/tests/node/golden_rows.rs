@@ -57,7 +57,10 @@ fn scenario() -> Cluster {
             "{kind}: {response:?}"
         );
     }
-    c.store(0, lasting(put("expiring", "v"), ExpirySpec::Ms(ms(HOUR))));
+    c.store(
+        0,
+        with_expiry(put("expiring", "v"), ExpirySpec::Ms(ms(HOUR))),
+    );
 
     // An overwrite leaves a self-contained record. The leaf of a large value has a header.
     for (key, value) in [("small", "v".to_owned()), ("large", "v".repeat(300))] {
@@ -72,7 +75,7 @@ fn scenario() -> Cluster {
     assert!(leaf.unwrap().len() > size_of::<Digest>());
 
     // The purge of a dot that no replica has seen leaves a residual tombstone.
-    let unseen = record_with(&[], &[foreign(1), foreign(2)]);
+    let unseen = record_with(&[], &[foreign_dot(1), foreign_dot(2)]);
     c.store_record_on(c.primaries("residual"), "residual", &unseen);
     c.run_for(30 * SECOND);
 
@@ -84,7 +87,7 @@ fn scenario() -> Cluster {
     assert_eq!(c.log_entries(), 3);
 
     // A large set has a run-length encoded snapshot, and a head with an addition and a removal.
-    let initial = Vec::from_iter("a b c d e f g h i j k l m n o p".split(' '));
+    let initial: Vec<_> = "a b c d e f g h i j k l m n o p".split(' ').collect();
     for write in [elements(&initial, &[]), elements(&["new"], &["b"])] {
         let write = write.with_keys(|write| write.key = "collection".into());
         c.write(0, write.in_bucket(BucketKind::Set.name()));
@@ -95,7 +98,7 @@ fn scenario() -> Cluster {
     c.store(first, put(KEY, "old").with(w(3)));
     c.disconnect(last);
     c.store(first, put(KEY, "new").with(w(3)));
-    c.store(first, put(KEY, "sibling").keeping_all().with(w(3)));
+    c.store(first, put(KEY, "sibling").with_empty_context().with(w(3)));
 
     // A planned stop stores the sums of the Merkle trees.
     c.stop_and_start(first);
@@ -122,7 +125,8 @@ fn lines_of(c: &Cluster, family: Family) -> BTreeSet<String> {
 fn the_encoding_of_rows_does_not_change() {
     let heading =
         format!("# Rows of format {FORMAT}: a family, a key and a value in hexadecimal.\n");
-    let (c, mut written) = (scenario(), heading.clone());
+    let c = scenario();
+    let mut written = heading.clone();
     for family in Family::ALL {
         let lines = lines_of(&c, family);
         assert!(!lines.is_empty(), "the scenario leaves {family:?} empty");

@@ -59,7 +59,7 @@ fn the_keys_of_a_group_are_on_the_same_replicas() {
 }
 
 #[test]
-fn a_range_of_a_group_asks_only_its_replicas() {
+fn a_range_scan_within_a_group_queries_only_its_replicas() {
     let mut c = five_with_groups();
     for number in 0..20 {
         c.store(0, put(&format!("ada/{number:02}"), "v").with(w(3)));
@@ -156,7 +156,7 @@ fn each_replica_that_acknowledges_a_batch_has_all_of_it() {
         assert_eq!((has("ada/1"), has("ada/2"), has("ada/old")), expected);
     }
     // Each response has the context of its own key.
-    c.store(0, put("ada/2", "new").having_seen(&contexts[1]));
+    c.store(0, put("ada/2", "new").with_context(&contexts[1]));
     assert_eq!(c.read(2, get("ada/2").with(r(3))), ["new"]);
 }
 
@@ -168,8 +168,9 @@ fn a_replica_stores_a_batch_in_one_commit() {
     c.submit(first, batch(&writes));
     for keep in 0..4 {
         c.restart(first, keep);
-        let there = (0..4).filter(|n| !c.record(first, &format!("ada/{n}")).live().is_empty());
-        let there = there.count();
+        let there = (0..4)
+            .filter(|n| !c.record(first, &format!("ada/{n}")).live().is_empty())
+            .count();
         assert!(there == 0 || there == 4, "{there} of 4 writes survived");
     }
 }
@@ -198,7 +199,9 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
             put("ada/3", "c"),
         ];
         let before = clock(&c);
-        let why = c.call(at, batch(&writes)).why(Rejection::ConditionFailed);
+        let why = c
+            .call(at, batch(&writes))
+            .rejection_message(Rejection::ConditionFailed);
         assert!(why.starts_with("'b/ada/2': "), "{why}");
         assert!(holders(&c, "ada/1").is_empty() && holders(&c, "ada/3").is_empty());
         assert_eq!(clock(&c), before);
@@ -206,7 +209,7 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
     // The condition `Unchanged` is checked when the replica makes the write. The dots of the first
     // write must not be lost then, because they would leave a gap in every clock.
     let stale = put("ada/2", "b")
-        .keeping_all()
+        .with_empty_context()
         .on_condition(Condition::Unchanged);
     let rejected = c.rejected(at, batch(&[put("ada/1", "a"), stale]));
     assert_matches!(rejected, Rejection::ConditionFailed(_));
@@ -242,11 +245,13 @@ fn changes_of_counters_succeed_or_fail_together() {
 
     let order = batch(&[
         take("ada/tea"),
-        lasting_ttl(add("ada/orders", 1)),
+        with_test_ttl(add("ada/orders", 1)),
         take("ada/milk"),
     ]);
     c.call(0, order.clone()).all_written();
-    let why = c.call(2, order).why(Rejection::ConditionFailed);
+    let why = c
+        .call(2, order)
+        .rejection_message(Rejection::ConditionFailed);
     assert!(why.starts_with("'b/ada/milk': "), "{why}");
     assert_eq!(count(&mut c, "ada/tea"), (Value::Counter(1), false));
     assert_eq!(count(&mut c, "ada/milk"), (Value::Counter(0), false));
@@ -258,7 +263,7 @@ fn a_value_of_a_batch_can_expire() {
     let mut c = five_with_groups();
     c.set_clocks(0);
     let writes = [
-        lasting_ttl(put("ada/lock", "v")),
+        with_test_ttl(put("ada/lock", "v")),
         put("ada/1", "a").on_condition(Condition::Absent),
     ];
     c.call(0, batch(&writes)).all_written();
@@ -290,13 +295,13 @@ fn batches_that_cannot_be_atomic_are_rejected() {
     let mut c = five_with_groups();
 
     let two_groups = batch(&[put("ada/1", "v"), put("bob/1", "v")]);
-    assert_says(&c.rejected(0, two_groups), "must have the same prefix");
+    assert_contains(&c.rejected(0, two_groups), "must have the same prefix");
     let twice = batch(&[put("ada/1", "v"), delete("ada/1")]);
-    assert_says(&c.rejected(0, twice), "duplicate key");
-    assert_says(&c.rejected(0, batch(&[])), "0 keys");
+    assert_contains(&c.rejected(0, twice), "duplicate key");
+    assert_contains(&c.rejected(0, batch(&[])), "0 keys");
     let mut c = Cluster::of(3);
     let no_groups = batch(&[put("ada/1", "v"), put("ada/2", "v")]);
-    assert_says(&c.rejected(0, no_groups), "no group_by");
+    assert_contains(&c.rejected(0, no_groups), "no group_by");
     c.store(0, put("ada/1", "v"));
 }
 
@@ -304,8 +309,8 @@ fn batches_that_cannot_be_atomic_are_rejected() {
 fn a_merge_with_a_key_twice_is_rejected() {
     let mut c = Cluster::of(3);
     let values = [
-        record_with(&[(foreign(1), "a")], &[]),
-        record_with(&[(foreign(2), "b")], &[]),
+        record_with(&[(foreign_dot(1), "a")], &[]),
+        record_with(&[(foreign_dot(2), "b")], &[]),
     ];
     let message = c.merge_as(5, "k", &values[0], |merge| {
         merge.changes.push(KeyChange {
@@ -321,7 +326,7 @@ fn a_merge_with_a_key_twice_is_rejected() {
 fn a_separator_that_is_too_long_is_rejected() {
     let mut c = Cluster::of(3);
     let rejected = c.call_and_wait(0, group_by(&"/".repeat(17)));
-    assert_says(&rejected.rejection(), "17 bytes");
+    assert_contains(&rejected.rejection(), "17 bytes");
 }
 
 /// The node has all values of a batch's keys in memory at the same time.
@@ -333,15 +338,15 @@ fn a_batch_whose_keys_are_too_large_together_has_no_effect() {
         c.store(0, put(key, &"v".repeat(60)).with(w(3)));
     }
     let writes = [put("ada/1", "new"), put("ada/2", "new")];
-    for writes in [writes.clone(), writes.map(RequestExt::keeping_all)] {
-        assert_says(&c.rejected(0, batch(&writes)), "split the batch");
+    for writes in [writes.clone(), writes.map(RequestExt::with_empty_context)] {
+        assert_contains(&c.rejected(0, batch(&writes)), "split the batch");
     }
     assert!(c.record(0, "ada/1").live()[0].payload.len() > 60);
     c.call(0, batch(&[put("ada/1", "new"), put("ada/3", "new")]));
 }
 
 #[test]
-fn a_primary_that_was_away_gets_the_whole_batch() {
+fn a_returning_primary_gets_the_whole_batch() {
     let mut c = five_with_groups();
     c.store(0, put("ada/0", "v").with(w(3)));
     let holders = holders(&c, "ada/0");
@@ -350,7 +355,7 @@ fn a_primary_that_was_away_gets_the_whole_batch() {
     c.call(holders[0], batch(&writes).with(w(3))).all_written();
     assert_eq!(c.all_hints(), 3, "a fallback keeps one hint for each key");
     c.open_links(holders[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     for key in ["ada/0", "ada/1", "ada/2"] {
         assert_eq!(

@@ -19,7 +19,7 @@ fn founded(regions: &[&str], founders: usize) -> Cluster {
         c.disconnect(at);
     }
     c.advance_clocks(MS);
-    c.rested()
+    c.warmed_up()
 }
 
 fn next_layout(c: &Cluster, regions: &[&str], nodes: Range<usize>) -> ApplyLayoutRequest {
@@ -66,7 +66,7 @@ fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
     let mut c = founded(&regions, 3);
     grow(&mut c, &regions, 0..5);
     create_linearizable(&mut c, 1, &["eu", "us", "ap"]);
-    let keys = Vec::from_iter((0..12).map(|lock| format!("lock-{lock}")));
+    let keys: Vec<_> = (0..12).map(|lock| format!("lock-{lock}")).collect();
     for key in &keys {
         c.call_and_wait(1, put(key, "holder")).token();
     }
@@ -76,7 +76,7 @@ fn a_wiped_founder_grants_no_lock_under_the_first_layout() {
     c.reconnect(0);
     let hides_layouts = |e: &Envelope| e.involves(0) && is_layout_message(e);
     c.run_without(3 * SECOND, hides_layouts);
-    let callers = Vec::from_iter(keys.iter().map(|key| c.submit(0, get(key))));
+    let callers: Vec<_> = keys.iter().map(|key| c.submit(0, get(key))).collect();
     c.run_without(SECOND, hides_layouts);
     for caller in callers {
         assert_ne!(c.response_to(caller).map(is_missing), Some(true));
@@ -141,7 +141,7 @@ fn with_a_forgotten_vote() -> Cluster {
 fn a_wiped_acceptor_does_not_help_to_choose_a_second_layout() {
     let mut c = with_a_forgotten_vote();
     let response = c.call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]));
-    assert_says(&response.rejection(), "n1 cannot vote");
+    assert_contains(&response.rejection(), "n1 cannot vote");
     assert_eq!(c.versions(2), (1, None));
 }
 
@@ -184,7 +184,7 @@ fn a_wiped_acceptor_recovers_the_layout_that_it_had_accepted() {
     let rejection = c
         .call_and_wait(2, layout_of(2, [0, 1, 2, 4], &[]))
         .rejection();
-    assert_says(&rejection, "version 2 was applied concurrently");
+    assert_contains(&rejection, "version 2 was applied concurrently");
 }
 
 /// A round needs four of the six replicas, so the new ones must vote while they bootstrap.

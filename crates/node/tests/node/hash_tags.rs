@@ -26,14 +26,14 @@ fn the_keys_of_a_hash_tag_are_on_the_same_replicas() {
         c.redis(at, key, "SET x");
         let has_key = |at: &usize| !c.record(*at, key).is_empty();
         assert_eq!(
-            Vec::from_iter((0..5).filter(has_key)),
+            (0..5).filter(has_key).collect::<Vec<_>>(),
             sorted(c.replicas("ada"))
         );
     }
     let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
     assert!(
         c.call(0, both)
-            .why(Rejection::InvalidArgument)
+            .rejection_message(Rejection::InvalidArgument)
             .contains("same hash tag")
     );
 }
@@ -53,7 +53,7 @@ fn a_listing_within_a_hash_tag_fills_its_page_from_one_partition() {
 }
 
 #[test]
-fn a_write_that_only_reads_is_sent_to_no_other_node() {
+fn a_read_only_transaction_is_not_replicated() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, third] = c.primaries("t");
     c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 2")]));
@@ -74,8 +74,15 @@ fn a_write_that_only_reads_is_sent_to_no_other_node() {
 fn a_command_that_fails_in_a_write_with_conditions_rejects_all_keys() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let both = batch(&[run("{t}a", "SET 1"), run("{t}b", "INCRBY x")]);
-    let response = c.call(0, both.keeping_all().on_condition(Condition::Unchanged));
-    assert!(response.why(Rejection::Conflict).contains("not an integer"));
+    let response = c.call(
+        0,
+        both.with_empty_context().on_condition(Condition::Unchanged),
+    );
+    assert!(
+        response
+            .rejection_message(Rejection::Conflict)
+            .contains("not an integer")
+    );
     assert_eq!(c.redis(0, "{t}a", "EXISTS"), Reply::Int(0));
 }
 
@@ -115,9 +122,11 @@ fn the_keys_of_a_write_share_one_budget() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let write = |count: usize| {
         let grow = |number| run(&format!("{{t}}{number}"), "SETRANGE 4000000 x");
-        batch(&Vec::from_iter((0..count).map(grow)))
+        batch(&(0..count).map(grow).collect::<Vec<_>>())
     };
-    let why = c.call(0, write(1_000)).why(Rejection::InvalidArgument);
+    let why = c
+        .call(0, write(1_000))
+        .rejection_message(Rejection::InvalidArgument);
     assert!(why.contains("split"), "{why}");
     assert_eq!(c.redis(0, "{t}0", "EXISTS"), Reply::Int(0));
     assert_eq!(replies(c.call(0, write(2))), vec![Reply::Int(4_000_001); 2]);
@@ -144,7 +153,7 @@ fn the_scrub_finds_the_largest_hash_tag() {
 
 /// The second replica does not reach the first one, and makes a write with the third one.
 #[test]
-fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_unreachable() {
+fn a_read_only_transaction_reads_a_quorum_while_a_replica_is_unreachable() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, _] = c.primaries("t");
     c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 1")]));
@@ -156,7 +165,7 @@ fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_unreachable() {
 }
 
 #[test]
-fn a_write_that_only_reads_needs_only_the_quorum_of_a_read() {
+fn a_read_only_transaction_needs_only_a_read_quorum() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, third] = c.primaries("t");
     c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 2")]));

@@ -30,9 +30,12 @@ fn both_limits() -> [Limits; 2] {
 }
 
 fn has_header(c: &Cluster, at: usize) -> bool {
-    let leaves = c.nodes[at].storage().scan(Family::Trees, &[], None, 100);
-    let mut leaves = leaves.unwrap().into_iter();
-    leaves.any(|(row, leaf)| row.ends_with(KEY.as_bytes()) && leaf.len() > size_of::<Digest>())
+    c.nodes[at]
+        .storage()
+        .scan(Family::Trees, &[], None, 100)
+        .unwrap()
+        .into_iter()
+        .any(|(row, leaf)| row.ends_with(KEY.as_bytes()) && leaf.len() > size_of::<Digest>())
 }
 
 /// Three nodes on which [`KEY`] was overwritten with a large value of the letter "b".
@@ -84,7 +87,8 @@ fn a_get_looks_up_only_the_record() {
 fn cache_misses(c: &Cluster, at: usize) -> usize {
     const BLOCK_BYTES: usize = 4 << 10;
     let accesses = c.disks[at].take_accesses();
-    let (mut blocks, mut bytes) = (BTreeMap::<Row, usize>::new(), 0_usize);
+    let mut blocks = BTreeMap::<Row, usize>::new();
+    let mut bytes = 0_usize;
     for family in Family::ALL {
         let rows = c.nodes[at].storage().scan(family, &[], None, usize::MAX);
         for (key, value) in rows.unwrap() {
@@ -93,7 +97,8 @@ fn cache_misses(c: &Cluster, at: usize) -> usize {
         }
         bytes = bytes.next_multiple_of(BLOCK_BYTES);
     }
-    let (mut cache, mut misses) = (VecDeque::new(), 0);
+    let mut cache = VecDeque::new();
+    let mut misses = 0;
     for (i, (access, row)) in accesses.iter().enumerate() {
         if let (Access::Read, Some(block)) = (access, blocks.get(row)) {
             misses += usize::from(i >= accesses.len() / 2 && !cache.contains(block));
@@ -161,7 +166,7 @@ fn an_overwrite_prefetches_the_leaf_and_not_the_record() {
 
 #[test]
 fn an_overwrite_of_a_key_without_a_header_has_no_cold_reads() {
-    let sibling = put(KEY, &large("s")).keeping_all();
+    let sibling = put(KEY, &large("s")).with_empty_context();
     for before in [delete(KEY), sibling, put(KEY, "small")] {
         let mut c = overwritten(no_maintenance());
         c.store(0, before);
@@ -207,18 +212,18 @@ fn puts_have_the_same_results_with_and_without_headers() {
             c.set_clock_to(1, c.now_ms() - 200);
             let writes = [
                 new("b"),
-                new("c").having_seen(&stale).with(with_body()),
-                lasting(new("d"), ExpirySpec::Ms(ms(HOUR))),
-                lasting(new("e"), ExpirySpec::MsIfNew(ms(TTL))),
-                lasting(new("f"), ExpirySpec::MsAtLeast(ms(TTL))).with(with_body()),
+                new("c").with_context(&stale).with(with_body()),
+                with_expiry(new("d"), ExpirySpec::Ms(ms(HOUR))),
+                with_expiry(new("e"), ExpirySpec::MsIfNew(ms(TTL))),
+                with_expiry(new("f"), ExpirySpec::MsAtLeast(ms(TTL))).with(with_body()),
                 touch(2 * HOUR),
-                lasting(new("g"), ExpirySpec::MsIfNew(ms(TTL))),
-                new("h").keeping_all().with(with_body()),
+                with_expiry(new("g"), ExpirySpec::MsIfNew(ms(TTL))),
+                new("h").with_empty_context().with(with_body()),
                 new("i"),
                 new("j").on_condition(Condition::Absent),
                 new("k")
                     .on_condition(Condition::Unchanged)
-                    .having_seen(&stale),
+                    .with_context(&stale),
                 new("l").on_condition(Condition::Present),
                 delete(KEY),
                 new("m").with(with_body()),
@@ -237,7 +242,8 @@ fn puts_have_the_same_results_with_and_without_headers() {
 
 #[test]
 fn redis_commands_see_and_keep_the_whole_value() {
-    let (old, new) = (large("a"), large("b"));
+    let old = large("a");
+    let new = large("b");
     let appended = format!("{old}{new}");
     for (line, expected) in [
         (format!("SET {new} EX 0"), &old),
@@ -296,8 +302,8 @@ fn a_duplicate_or_late_merge_changes_nothing() {
 fn a_rejected_overwrite_keeps_the_whole_old_value() {
     let mut c = overwritten(no_maintenance());
     let other = keys_where(1, |key| c.vnode(key) == c.vnode(KEY)).remove(0);
-    c.store_record(1, &other, &record_with(&[(foreign(1), "v")], &[]));
-    let rejected = record_with(&[(foreign(1), &large("c"))], &[c.first_dot(1, KEY)]);
+    c.store_record(1, &other, &record_with(&[(foreign_dot(1), "v")], &[]));
+    let rejected = record_with(&[(foreign_dot(1), &large("c"))], &[c.first_dot(1, KEY)]);
     c.store_record(1, KEY, &rejected.into_self_contained());
     assert_eq!(c.live(1, KEY), [large("b")]);
 }
@@ -363,9 +369,9 @@ fn the_delete_of_a_lost_record_leaves_no_header() {
     let mut c = overwritten(no_maintenance());
     let seen = c.call(0, get(KEY)).context();
     lose_record(&c.disks[1], KEY, false);
-    c.store(0, delete(KEY).having_seen(&seen).with(w(3)));
+    c.store(0, delete(KEY).with_context(&seen).with(w(3)));
     assert!(!has_header(&c, 1));
-    c.store_record(1, KEY, &record_with(&[], &[foreign(1)]));
+    c.store_record(1, KEY, &record_with(&[], &[foreign_dot(1)]));
     c.store(1, put(KEY, &large("c")));
-    assert!((0..3).all(|at| c.record(at, KEY).tombstones().contains(foreign(1))));
+    assert!((0..3).all(|at| c.record(at, KEY).tombstones().contains(foreign_dot(1))));
 }

@@ -92,7 +92,7 @@ fn a_node_behind_a_slow_link_is_avoided_until_it_has_proved_healthy() {
     assert_avoided(&c, None);
     c.log.clear();
     assert_eq!(c.redis(third, "n", "INCR"), Reply::Int(7));
-    assert_eq!(c.counted(first, "OwnershipAcquired"), 1);
+    assert_eq!(c.event_count(first, "OwnershipAcquired"), 1);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_write_that_was_sent_to_a_slow_node_goes_to_no_other_coordinator() {
 
 #[test]
 fn one_slow_link_or_a_slow_cluster_makes_no_outlier() {
-    let links: [fn(&Envelope) -> bool; 2] = [|e| e.goes(0, 1), |_| true];
+    let links: [fn(&Envelope) -> bool; 2] = [|e| e.has_endpoints(0, 1), |_| true];
     for is_slow in links {
         let (mut c, _) = counting(3);
         c.run_with_delay(10 * SECOND, SECOND, is_slow);
@@ -213,7 +213,7 @@ fn an_idle_node_returns_only_when_its_syncs_are_fast() {
 }
 
 #[test]
-fn all_nodes_go_on_serving_if_all_disks_hang() {
+fn all_nodes_keep_serving_if_all_disks_hang() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.submit(0, put("k", "v"));
     run_without_disks(&mut c, 10 * SECOND, &[0, 1, 2]);
@@ -224,7 +224,7 @@ fn all_nodes_go_on_serving_if_all_disks_hang() {
 }
 
 #[test]
-fn a_replica_that_lags_passes_on_only_plain_writes() {
+fn a_lagging_replica_forwards_only_plain_writes() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     let [first, ..] = c.primaries("k");
     for (lag, forwarded) in [(0, 0), (400, 0), (200, 1)] {
@@ -242,14 +242,14 @@ fn a_replica_that_lags_passes_on_only_plain_writes() {
 #[test]
 fn a_node_is_not_avoided_if_another_one_is_full() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    c.free_bytes(1, 1);
+    c.set_free_bytes(1, 1);
     c.run_with_delay(10 * SECOND, SECOND, |e| e.to == 0);
     assert_eq!(c.nodes[0].symptom(), Some(Symptom::Slow));
     assert_avoided(&c, None);
 }
 
 #[test]
-fn a_probation_does_not_pass_while_the_node_is_down() {
+fn probation_does_not_elapse_while_the_node_is_down() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     (0..2).for_each(|_| flap(&mut c, 0));
     c.disconnect(0);

@@ -27,9 +27,9 @@ fn a_restarted_holder_hands_off_its_hints() {
     c.restart(f[0], 0);
     assert_eq!(c.hints(f[0]), 1, "it is counted after a restart");
     c.open_links(p[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     c.open_links(f[0]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.live(p[2], KEY).len(), 1);
     assert_eq!(c.all_hints(), 0);
     assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
@@ -42,7 +42,7 @@ fn a_slow_target_gets_its_hints() {
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.open_links(p[2]);
-    c.run_with_delay(20 * SECOND, 3 * SECOND, |e| e.goes(p[2], f[0]));
+    c.run_with_delay(20 * SECOND, 3 * SECOND, |e| e.has_endpoints(p[2], f[0]));
     assert_eq!(c.all_hints(), 0);
 }
 
@@ -51,13 +51,14 @@ fn a_slow_target_gets_its_hints() {
 #[test]
 fn a_slow_target_does_not_hold_up_others() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
-    let (slow, fast) = (p[1].min(p[2]), p[1].max(p[2]));
+    let slow = p[1].min(p[2]);
+    let fast = p[1].max(p[2]);
     for (target, bytes) in [(slow, 2 << 20), (fast, 1)] {
-        let record = record_with(&[(foreign(1), &"v".repeat(bytes))], &[]);
+        let record = record_with(&[(foreign_dot(1), &"v".repeat(bytes))], &[]);
         c.inject(p[0], f[0], c.hint(1, &record, target));
     }
     assert_eq!(c.hints(f[0]), 2);
-    c.run_with_delay(SECOND, 60 * SECOND, |e| e.goes(slow, f[0]));
+    c.run_with_delay(SECOND, 60 * SECOND, |e| e.has_endpoints(slow, f[0]));
     assert_eq!(c.hints(f[0]), 1);
     assert_eq!(c.live(fast, KEY).len(), 1);
 }
@@ -96,7 +97,7 @@ fn fallbacks_count_for_w_and_dw_and_not_for_pw() {
 }
 
 #[test]
-fn a_strict_write_asks_no_fallback() {
+fn a_strict_write_uses_no_fallback() {
     let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     let rejected = c.rejected_immediately(p[0], put(KEY, "v").with(w(3).sloppy(false)));
@@ -125,14 +126,14 @@ fn a_fallback_replaces_a_primary_that_is_lost_during_a_write() {
 #[test]
 fn a_fallback_replaces_a_full_primary_but_no_overloaded_one() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
-    c.free_bytes(p[1], 1);
+    c.set_free_bytes(p[1], 1);
     c.store(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
     // The primary is reachable and rejects the hint. So the hint stays until the primary has space.
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.hints(f[0]), 1);
-    c.free_bytes(p[1], 1_000);
-    c.run_a_while();
+    c.set_free_bytes(p[1], 1_000);
+    c.run_for_handoff();
     assert_eq!((c.all_hints(), c.live(p[1], KEY).len()), (0, 1));
 
     let (mut c, p, _) = with_roles(Cluster::of(4));
@@ -164,14 +165,14 @@ fn a_fallback_with_too_many_hints_does_not_count_for_a_write() {
     // for new hints.
     assert_eq!(c.hinted(f[0], KEY).live().len(), 1);
     c.open_links(p[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "w").with(w(3)));
 }
 
 #[test]
-fn the_hints_for_all_targets_have_a_limit_in_sum() {
+fn total_hints_across_targets_are_limited() {
     let mut c = Cluster::limited(12, |l| l.hint_bytes_max = 1_000);
     (2..12).for_each(|node| c.disconnect(node));
     for number in 0..300 {
@@ -190,7 +191,7 @@ fn the_hints_for_all_targets_have_a_limit_in_sum() {
 fn no_hints_are_stored_on_a_nearly_full_disk() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
-    c.free_bytes(f[0], 1);
+    c.set_free_bytes(f[0], 1);
     assert!(!c.call(p[0], put(KEY, "v").with(w(3))).is_written());
     assert_eq!(c.all_hints(), 0);
 }
@@ -202,7 +203,10 @@ fn the_number_of_pending_hint_writes_is_limited() {
     c.close_links(p[2]);
     let first = c.submit(p[0], put(KEY, "v").with(w(3)));
     let second = c.submit(p[0], put(KEY, "v").with(w(3)));
-    assert_eq!(c.in_flight(|e| e.goes(p[0], f[0]) && is_merge(e)), 1);
+    assert_eq!(
+        c.in_flight(|e| e.has_endpoints(p[0], f[0]) && is_merge(e)),
+        1
+    );
     c.settle();
     assert!(c.is_written(first));
     assert_matches!(c.response(second), Response::QuorumTimeout(_));
@@ -215,7 +219,8 @@ fn fallbacks_count_only_for_the_quorum_of_their_own_region() {
     let regions = ["eu", "eu", "eu", "eu", "us", "us", "us"];
     let mut c = Cluster::in_regions(&regions);
     let eu = |nodes: &[usize]| -> Vec<usize> { nodes.iter().copied().filter(|n| *n < 4).collect() };
-    let (mine, spare) = (eu(&c.replicas(KEY)), eu(&c.fallbacks(KEY)));
+    let mine = eu(&c.replicas(KEY));
+    let spare = eu(&c.fallbacks(KEY));
     assert_eq!((mine.len(), spare.len()), (3, 1));
     let each = w(Quorum::Each);
     c.close_links(mine[1]);
@@ -244,12 +249,12 @@ fn a_fallback_coordinates_while_all_primaries_are_down() {
     assert_matches!(rejected, Rejection::Unavailable { .. });
     let rejected = c.rejected_immediately(f[0], get(KEY).with(Options::default().sloppy(false)));
     assert_matches!(rejected, Rejection::Unavailable { .. });
-    c.store(f[1], put(KEY, "w").having_seen(&seen));
+    c.store(f[1], put(KEY, "w").with_context(&seen));
     // The fallbacks return the new value.
     assert_eq!(c.read(f[0], get(KEY)), ["w"]);
 
     p.iter().for_each(|node| c.open_links(*node));
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     for node in p {
         assert_eq!(c.live(node, KEY).len(), 1, "n{node}");
@@ -264,7 +269,7 @@ fn a_restarted_fallback_generates_new_dots() {
     c.store(f[0], put(KEY, "v"));
     c.restart(f[0], 0);
     c.up(f[0], f[1]);
-    c.store(f[0], put(KEY, "w").keeping_all());
+    c.store(f[0], put(KEY, "w").with_empty_context());
     assert_eq!(sorted(c.read(f[0], get(KEY))), ["v", "w"]);
 }
 
@@ -276,13 +281,13 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     let read = c.submit(p[0], get(KEY));
     assert!(c.wire.iter().all(|e| !f.contains(&e.to)));
     c.settle();
-    assert_eq!(c.shown(read), ["old"]);
+    assert_eq!(c.returned_values(read), ["old"]);
 
     // The new value is on a fallback, and on a primary that goes down as well.
     c.close_links(p[1]);
 
     let seen = c.response(read).context();
-    c.store(p[0], put(KEY, "new").having_seen(&seen).with(w(2)));
+    c.store(p[0], put(KEY, "new").with_context(&seen).with(w(2)));
     c.close_links(p[0]);
     for fallback in &f {
         c.link(*fallback, p[1]);
@@ -321,7 +326,7 @@ fn a_fallback_without_a_hint_does_not_count_for_a_read() {
         c.deliver_all(|e| e.involves(f[0]));
         c.deliver(coordinator, other);
         c.settle();
-        assert_eq!(c.shown(read), ["v"]);
+        assert_eq!(c.returned_values(read), ["v"]);
     }
 }
 
@@ -365,7 +370,10 @@ fn during_handoff() -> (Cluster, [usize; 3], Vec<usize>) {
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.open_links(p[2]);
     c.pass(MS);
-    assert_eq!(c.in_flight(|e| e.goes(f[0], p[2]) && is_merge(e)), 1);
+    assert_eq!(
+        c.in_flight(|e| e.has_endpoints(f[0], p[2]) && is_merge(e)),
+        1
+    );
     (c, p, f)
 }
 
@@ -388,7 +396,7 @@ fn a_target_that_restarts_before_its_sync_gets_the_hint_again() {
         c.down(other, p[2]);
     }
     c.open_links(p[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!((c.hints(f[0]), c.live(p[2], KEY).len()), (0, 1));
 }
 
@@ -402,7 +410,7 @@ fn a_holder_that_restarts_during_the_handoff_repeats_it() {
     c.settle();
     assert_eq!(c.hints(f[0]), 1);
     c.open_links(f[0]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!((c.hints(f[0]), c.live(p[2], KEY).len()), (0, 1));
 }
 
@@ -410,7 +418,7 @@ fn a_holder_that_restarts_during_the_handoff_repeats_it() {
 fn a_handoff_without_a_response_is_repeated() {
     let (mut c, p, f) = during_handoff();
     c.lose(f[0], p[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!((c.hints(f[0]), c.live(p[2], KEY).len()), (0, 1));
 }
 
@@ -420,7 +428,7 @@ fn a_hint_that_changes_during_its_handoff_is_kept() {
     // The coordinator loses its connection to the target again, and sends a second value to the
     // holder.
     c.down(p[0], p[2]);
-    let write = c.submit(p[0], put(KEY, "w").keeping_all().with(w(3)));
+    let write = c.submit(p[0], put(KEY, "w").with_empty_context().with(w(3)));
     c.deliver(p[0], f[0]);
     c.sync(f[0]);
     c.replicate(f[0], p[2]);
@@ -430,7 +438,7 @@ fn a_hint_that_changes_during_its_handoff_is_kept() {
         "the target has only the first of two values"
     );
     assert_eq!(c.live(p[2], KEY).len(), 1);
-    c.run_a_while();
+    c.run_for_handoff();
     assert!(c.is_written(write));
     assert_eq!((c.hints(f[0]), c.live(p[2], KEY).len()), (0, 2));
 }
@@ -442,7 +450,7 @@ fn hints_of_a_dropped_bucket_are_deleted() {
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.submit(p[0], drop_bucket());
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     // The target learns of the drop while the holder is down. The holder learns of it at the
     // handoff.
@@ -453,15 +461,15 @@ fn hints_of_a_dropped_bucket_are_deleted() {
     c.open_links(p[2]);
     c.close_links(f[0]);
     c.submit(p[0], drop_bucket());
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 1);
     c.open_links(f[0]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!((c.all_hints(), c.live(p[2], KEY).len()), (0, 0));
 }
 
 #[test]
-fn the_handoff_keeps_to_its_byte_rate_and_ends() {
+fn handoff_respects_its_rate_limit_and_completes() {
     let c = Cluster::limited(4, |l| l.background_bytes_per_second = 10_000);
     let (mut c, p, _) = with_roles(c);
     c.close_links(p[2]);

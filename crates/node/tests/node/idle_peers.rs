@@ -39,14 +39,19 @@ fn key_of_idle_replicas(c: &Cluster) -> (String, [usize; 3]) {
 }
 
 #[test]
-fn a_round_has_five_reports_and_one_commit() {
+fn a_reporting_round_sends_five_reports_and_commits_once() {
     let mut c = Cluster::at_rest(NODES, no_maintenance());
     for number in 0..50 {
         c.store(0, put(&number.to_string(), "v"));
     }
     c.pass(SECOND);
     assert_eq!(c.in_flight(is_report), 5 * NODES);
-    let commits = |c: &Cluster| Vec::from_iter(c.disks.iter().map(|disk| disk.pending().last.0));
+    let commits = |c: &Cluster| {
+        c.disks
+            .iter()
+            .map(|disk| disk.pending().last.0)
+            .collect::<Vec<_>>()
+    };
     let before = commits(&c);
     c.settle();
     c.pass(SECOND);
@@ -86,18 +91,18 @@ fn idle_peers_alone_do_not_verify_a_node() {
     );
     c.run_for(SECOND);
     assert!(c.nodes[node].inspect().is_verified());
-    assert_eq!(c.counted(node, "LossDetected"), 1);
+    assert_eq!(c.event_count(node, "LossDetected"), 1);
 }
 
 /// The node has no data, so only the retirement gets a commit number.
 #[test]
 #[ignore = "slow"]
-fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
+fn every_node_detects_that_a_disk_with_a_retired_layout_is_outdated() {
     let mut c = Cluster::at_rest_with_spares(NODES - 1, 1, no_maintenance());
     let old = c.nodes[0].inspect().commits();
     c.apply(0, layout_of(2, 0..NODES, &[]));
     c.run_for(5 * SECOND);
-    assert_eq!(c.counted(0, "LayoutRetired"), 1);
+    assert_eq!(c.event_count(0, "LayoutRetired"), 1);
     assert!(
         c.nodes[1..]
             .iter()
@@ -106,12 +111,14 @@ fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
 }
 
 #[test]
-fn an_owner_that_is_cut_off_while_idle_repeats_no_number() {
+fn an_owner_partitioned_while_idle_returns_no_duplicate_counter_value() {
     let mut c = Cluster::for_redis(&["here"; NODES]);
     let (key, [owner, second, third]) = key_of_idle_replicas(&c);
     assert_eq!(c.redis(owner, &key, "INCR"), Reply::Int(1));
     c.run_for(SECOND);
-    c.run_without(SECOND, |e| e.goes(second, owner) || e.goes(third, owner));
+    c.run_without(SECOND, |e| {
+        e.has_endpoints(second, owner) || e.has_endpoints(third, owner)
+    });
     c.wire.clear();
     c.down(second, owner);
     c.down(third, owner);
@@ -155,7 +162,7 @@ fn a_node_notes_that_it_may_be_behind_its_idle_peers() {
 fn idle_peers_hear_of_a_full_disk_although_a_report_is_lost() {
     let mut c = Cluster::at_rest(NODES, no_maintenance());
     let (key, [first, second, _]) = key_of_idle_replicas(&c);
-    c.free_bytes(second, 0);
+    c.set_free_bytes(second, 0);
     c.pass(MS);
     assert_eq!(
         c.hold(|e| is_report(e) && e.from == second).len(),
@@ -180,7 +187,7 @@ fn all_nodes_avoid_a_node_that_its_observers_find_slow() {
 }
 
 #[test]
-fn idle_peers_hear_of_a_step_of_the_clock() {
+fn idle_peers_learn_of_a_clock_step() {
     let mut c = Cluster::at_rest_with_clocks(NODES, no_maintenance());
     c.set_clocks(2 * ms(HOUR) as i64);
     c.run_for(SECOND);
@@ -192,7 +199,7 @@ fn idle_peers_hear_of_a_step_of_the_clock() {
 }
 
 #[test]
-fn the_status_takes_no_idle_connection_as_a_sign_of_life() {
+fn the_status_does_not_infer_liveness_from_an_idle_connection() {
     let mut c = Cluster::at_rest(NODES, no_maintenance());
     let monitors = monitored(&c, 0);
     let state = |c: &mut Cluster| {

@@ -173,12 +173,15 @@ impl World {
 
     fn submit(&mut self, ask: &RequestSpec, request: fn(&str, &str) -> Request) {
         let key = KEYS[ask.key];
-        let value = format!("value {}", self.c.asked.len());
+        let value = format!("value {}", self.c.requests.len());
         let known = self.contexts.get(key).map_or(&[][..], Vec::as_slice);
         let mut request = request(key, &value);
         let is_write = request.is_write();
-        if let Some(which) = ask.context.filter(|_| is_write && !known.is_empty()) {
-            request = request.having_seen(&known[which % known.len()]);
+        if let Some(index) = ask.context
+            && is_write
+            && !known.is_empty()
+        {
+            request = request.with_context(&known[index % known.len()]);
         }
         let (r, w, dw) = ask.quorums;
         let count = |count: Option<u8>| count.map(Quorum::Count);
@@ -190,7 +193,7 @@ impl World {
             explain: ask.explain,
             ..Options::default()
         });
-        if let Some(condition) = ask.condition.clone().filter(|_| is_write) {
+        if is_write && let Some(condition) = ask.condition.clone() {
             request = request.on_condition(condition);
         }
         let ms = match ask.timeout_ms {
@@ -198,7 +201,7 @@ impl World {
             ms => u64::from(ms),
         };
         let deadline = self.c.now.after(Duration::from_millis(ms));
-        let next = Caller(self.c.asked.len() as u64 + 1);
+        let next = Caller(self.c.requests.len() as u64 + 1);
         self.open.insert(next, deadline);
         let caller = self.c.submit_within(ask.at, ask.timeout_ms, request);
         assert_eq!(caller, next);
@@ -239,7 +242,7 @@ impl World {
                 let pending = c.disks[*at].pending();
                 let unsynced = (pending.last.0 - pending.durable_up_to.synced.0) as usize;
                 c.restart(*at, keep % (unsynced + 1));
-                let asked = &c.asked;
+                let asked = &c.requests;
                 self.open.retain(|caller, _| asked[caller].0 != *at);
             }
             Step::Forge(from, to, id, what) => self.forge(*from, *to, *id, what),
@@ -261,7 +264,7 @@ impl World {
             0 => RequestId(id as u64),
             sent => of(&c.wire[id % sent]),
         };
-        let record = record_with(&[(foreign(1), "forged")], &[foreign(2)]);
+        let record = record_with(&[(foreign_dot(1), "forged")], &[foreign_dot(2)]);
         let key = KEYS[id.0 as usize % KEYS.len()];
         let merge = |bytes| c.merge_bytes(id.0, key, bytes);
         let reply = |reply| Message::Reply(id, reply);
@@ -282,7 +285,7 @@ impl World {
     fn check_responses(&mut self) {
         let c = &self.c;
         for (at, caller, response) in &c.responses[self.judged..] {
-            let (asked_at, request) = &c.asked[caller];
+            let (asked_at, request) = &c.requests[caller];
             assert_eq!(at, asked_at);
             let waited = self.open.remove(caller);
             assert!(waited.is_some(), "client {} expects no response", caller.0);
@@ -371,12 +374,12 @@ fn copies(c: &Cluster, os: bool, request: &Request, response: &Response) {
         Some(Quorum::Count(count)) => usize::from(count),
         _ => default,
     };
-    let (w, dw) = (asked(options.w, 2), asked(options.dw, 0));
+    let w = asked(options.w, 2);
+    let dw = asked(options.dw, 0);
     let synced = if os { dw } else { w.max(dw) };
-    let own = c.opened(key, &context);
+    let own = c.context_dots(key, &context);
     let holds = |record: Record| {
-        let mut live = record.live().iter();
-        live.any(|s| own.contains(s.range.dot)) || record.tombstones().covers(&own)
+        record.live().iter().any(|s| own.contains(s.range.dot)) || record.tombstones().covers(&own)
     };
     // A copy counts on a primary and as a hint.
     let found = |on: fn(&Cluster, usize, &str) -> Record| {

@@ -30,7 +30,7 @@ fn a_node_counts_keys_that_have_a_value() {
         }
         assert_keys_held(&mut c, 30);
         for key in 0..3 {
-            c.store(0, lasting_ttl(put(&format!("ends-{key}"), "v")));
+            c.store(0, with_test_ttl(put(&format!("ends-{key}"), "v")));
         }
         assert_keys_held(&mut c, 33);
         c.advance_clocks(TTL + 2 * SKEW);

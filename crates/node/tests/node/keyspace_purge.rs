@@ -56,8 +56,11 @@ fn default_in(version: u64, regions: &[&str]) -> Request {
 fn status_of(c: &mut Cluster, at: usize, set: KeyspaceId) -> KeyspaceStatus {
     let status = c.call_and_wait(at, Request::Status).status();
     let own = status.nodes.iter().find(|node| node.id == at as u64);
-    let mut sets = own.expect("it has responded").keyspaces.iter();
-    let found = sets.find(|one| one.keyspace == set);
+    let found = own
+        .expect("it has responded")
+        .keyspaces
+        .iter()
+        .find(|one| one.keyspace == set);
     found.expect("the set is in use").clone()
 }
 
@@ -66,8 +69,10 @@ fn stage(c: &mut Cluster, at: usize) -> Option<KeyspacePurgeStage> {
 }
 
 fn has_marker(c: &Cluster, at: usize) -> bool {
-    let rows = c.disks[at].keys(Family::Meta);
-    rows.iter().any(|row| row.starts_with(b"keyspace-purge/"))
+    c.disks[at]
+        .keys(Family::Meta)
+        .iter()
+        .any(|row| row.starts_with(b"keyspace-purge/"))
 }
 
 /// Lets time pass until a node has just retired the first layout.
@@ -82,7 +87,7 @@ fn run_until_retired(c: &mut Cluster, at: usize) {
 }
 
 #[test]
-fn a_region_that_leaves_purges_the_set() {
+fn a_leaving_region_purges_the_keyspace() {
     let mut c = cluster();
     c.apply(0, default_in(2, &["eu"]));
     assert_eq!(stage(&mut c, US[0]), Some(KeyspacePurgeStage::Serving));
@@ -111,7 +116,8 @@ fn a_region_that_leaves_purges_the_set() {
 
 #[test]
 fn a_keyspace_purge_continues_after_a_restart() {
-    let (mut c, at) = (cluster(), US[0]);
+    let mut c = cluster();
+    let at = US[0];
     c.apply(0, default_in(2, &["eu"]));
     run_until_retired(&mut c, at);
     assert!(has_marker(&c, at));
@@ -125,8 +131,9 @@ fn a_keyspace_purge_continues_after_a_restart() {
 }
 
 #[test]
-fn a_region_that_gets_the_set_back_ends_its_keyspace_purge() {
-    let (mut c, at) = (cluster(), US[0]);
+fn a_region_that_regains_the_keyspace_stops_purging_it() {
+    let mut c = cluster();
+    let at = US[0];
     let records = c.rows(at, Family::Records);
     c.apply(0, default_in(2, &["eu"]));
     run_until_retired(&mut c, at);
@@ -145,7 +152,8 @@ fn a_region_that_gets_the_set_back_ends_its_keyspace_purge() {
 fn hints_leave_the_region_although_their_target_is_down() {
     let mut c = cluster();
     create_other(&mut c);
-    let (target, fallback) = (c.replicas(KEY)[0], c.fallbacks(KEY)[0]);
+    let target = c.replicas(KEY)[0];
+    let fallback = c.fallbacks(KEY)[0];
     let coordinator = c.replicas(KEY)[1];
     c.disconnect(target);
     c.store(coordinator, put(KEY, "v"));
@@ -174,10 +182,11 @@ fn hints_leave_the_region_although_their_target_is_down() {
 }
 
 #[test]
-fn the_status_estimates_the_bytes_of_each_set() {
+fn the_status_estimates_the_size_of_each_keyspace() {
     let mut c = Cluster::at_rest_in(&REGIONS[..3], no_maintenance());
     let other = create_other(&mut c);
-    let (small, large) = ("v".repeat(500), "v".repeat(50_000));
+    let small = "v".repeat(500);
+    let large = "v".repeat(50_000);
     for key in keys_where(300, |_| true) {
         c.store(0, put(&key, &small));
     }
@@ -191,14 +200,16 @@ fn the_status_estimates_the_bytes_of_each_set() {
 }
 
 #[test]
-fn a_node_that_moves_to_a_region_without_copies_purges_the_set() {
+fn a_node_that_moves_to_a_region_without_replicas_purges_the_keyspace() {
     let mut c = cluster();
     c.apply(0, default_in(2, &["us"]));
     c.run_for(30 * SECOND);
     let mover = US[3];
     let region_of = |at: usize| if at == mover { "eu" } else { REGIONS[at] };
     let apply = ApplyLayoutRequest {
-        nodes: Vec::from_iter((0..REGIONS.len()).map(|at| node_spec(at, region_of(at)))),
+        nodes: (0..REGIONS.len())
+            .map(|at| node_spec(at, region_of(at)))
+            .collect::<Vec<_>>(),
         ..layout(3, [], &[])
     };
     c.apply(0, Request::Apply(Box::new(apply)));

@@ -126,7 +126,8 @@ fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlo
 #[test]
 #[ignore = "slow"]
 fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
-    let (growing, draining) = (Some(BacklogTrend::Growing), Some(BacklogTrend::Draining));
+    let growing = Some(BacklogTrend::Growing);
+    let draining = Some(BacklogTrend::Draining);
     // The link acknowledges 1.5 MiB at once, every six seconds.
     let sent = |second: u64| second / 6 * 1_536;
     for written_kib in [280, 600, 5_000] {

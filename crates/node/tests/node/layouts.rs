@@ -18,7 +18,7 @@ use crate::harness::*;
 /// is done, so the proposer asks them again.
 #[test]
 fn a_layout_is_chosen_although_the_disks_of_acceptors_are_busy() {
-    let mut c = Cluster::with_spares(&["here"; 4], 3, no_maintenance()).rested();
+    let mut c = Cluster::with_spares(&["here"; 4], 3, no_maintenance()).warmed_up();
     c.submit(0, Request::SetThrottle(Some(1 << 20)));
     c.sync(0);
     c.deliver_all(|_| true);
@@ -56,7 +56,7 @@ fn a_node_that_has_not_joined_is_ready() {
 #[test]
 fn a_node_joins_over_a_slow_link() {
     let mut c = Cluster::at_rest_with_spares(5, 1, no_maintenance());
-    c.store_record_on(0..5, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record_on(0..5, KEY, &record_with(&[(foreign_dot(1), "v")], &[]));
     c.apply(0, layout_of(2, 0..6, &[]));
     c.run_with_delay(120 * SECOND, 8 * SECOND, |e| {
         e.to == 5 && matches!(e.as_maintenance_reply(), Some(MaintenanceReply::Records(_)))
@@ -122,7 +122,7 @@ fn a_layout_must_have_replicas_for_every_bucket() {
 
     let why = c
         .call(1, layout_of(2, 0..3, &[]))
-        .why(Rejection::InvalidArgument);
+        .rejection_message(Rejection::InvalidArgument);
     assert!(why.contains("'far'") && why.contains("region"), "{why}");
     assert!((0..5).all(|at| c.versions(at) == (1, None)));
 
@@ -140,18 +140,22 @@ fn a_layout_must_have_replicas_for_every_bucket() {
 fn the_only_holders_of_a_write_cannot_be_declared_dead() {
     let mut c = Cluster::at_rest_with_spares(5, 2, no_maintenance());
     let of = |key: &str| c.replicas(key);
-    let (a, b) = (of(KEY)[0], of(KEY)[1]);
+    let a = of(KEY)[0];
+    let b = of(KEY)[1];
     let asked = (0..5).find(|n| ![a, b].contains(n)).expect("one is left");
     let rest = (0..7).filter(|n| ![a, b].contains(n));
     let response = c.call(asked, layout_of(2, rest, &[a, b]));
-    assert_says(&response.why(Rejection::InvalidArgument), "a majority");
+    assert_contains(
+        &response.rejection_message(Rejection::InvalidArgument),
+        "a majority",
+    );
 
     // There are four replicas in two regions. The two replicas of one region may have been a local
     // quorum.
     let regions = ["here", "here", "there", "there", "there", "here"];
     let mut c = Cluster::with_spares(&regions, 5, no_maintenance())
         .comparing_tables()
-        .rested();
+        .warmed_up();
     let apply = |nodes: &[usize], dead: &[usize]| {
         Request::Apply(Box::new(ApplyLayoutRequest {
             nodes: nodes.iter().map(|i| node_spec(*i, regions[*i])).collect(),
@@ -159,7 +163,10 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead() {
         }))
     };
     let response = c.call(2, apply(&[5, 2, 3, 4], &[0, 1]));
-    assert_says(&response.why(Rejection::InvalidArgument), "a majority");
+    assert_contains(
+        &response.rejection_message(Rejection::InvalidArgument),
+        "a majority",
+    );
     c.apply(2, apply(&[0, 5, 2, 3, 4], &[1]));
 }
 
@@ -178,7 +185,7 @@ fn hints_for_a_leaving_node_go_to_the_new_replicas() {
     // The target is still down. The hint goes to the new replicas.
     c.run_for(3 * SECOND);
     assert_eq!(c.hints(keeper), 0);
-    assert_eq!(c.counted(keeper, "HintRerouted"), 1);
+    assert_eq!(c.event_count(keeper, "HintRerouted"), 1);
     c.reconnect(target);
     c.run_for(20 * SECOND);
     assert!((0..6).all(|at| c.versions(at) == (2, None)));
@@ -233,7 +240,7 @@ fn an_empty_member_does_not_start_with_a_later_layout() {
         Node::new(c.config(i), layout.clone(), storage, [1; 32]).map(|_| ())
     };
     let why = start(5, &later).expect_err("rejected");
-    assert_says(&why, "data directory is empty");
+    assert_contains(&why, "data directory is empty");
     assert_eq!(start(5, &c.layout), Ok(()));
     assert_eq!(start(0, &c.layout), Ok(()));
 }
@@ -246,7 +253,7 @@ fn a_value_that_former_members_deleted_does_not_come_back() {
     c.store(0, put(KEY, "v").with(w(3)));
     let copy = c.disks[0].copy();
     let seen = c.call(0, get(KEY).with(r(3))).context();
-    c.change(1, delete(KEY).having_seen(&seen).with(w(3)));
+    c.change(1, delete(KEY).with_context(&seen).with(w(3)));
     c.quietly(|c| c.run_for(10 * SECOND));
     assert!(
         (0..3).all(|at| c.record(at, KEY).is_empty()),
@@ -363,9 +370,9 @@ fn a_coordinator_two_layouts_behind_misses_nothing() {
         c.link(*at, behind);
     }
     let read = c.submit(behind, get(KEY).with(r(2)));
-    let write = c.submit(behind, put(KEY, "w").keeping_all().with(w(2)));
+    let write = c.submit(behind, put(KEY, "w").with_empty_context().with(w(2)));
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert!(c.is_written(write));
     assert_eq!(c.read(others[0], get(KEY).with(r(2))), ["v", "w"]);
 }
@@ -386,7 +393,7 @@ fn a_coordinator_that_leaves_during_a_write_returns_the_value() {
     c.run_without(20 * SECOND, is_held);
     assert_eq!((c.versions(one), c.response_to(write)), ((2, None), None));
     c.settle();
-    assert_eq!(c.shown(write), ["v"]);
+    assert_eq!(c.returned_values(write), ["v"]);
 }
 
 /// A write waits for its last replica. Meanwhile another client has read and replaced the value,
@@ -400,14 +407,14 @@ fn a_waiting_write_restores_no_old_value_on_a_joining_node() {
         c.submit_within(2, 120_000, put(KEY, "old").with(w(3).pw(Quorum::All)));
         let is_held = |e: &Envelope| {
             let is_reply = matches!(e.message, Message::Reply(_, ReplicaReply::Merged { .. }));
-            e.goes(1, 2) && is_reply
+            e.has_endpoints(1, 2) && is_reply
         };
         c.settle_without(is_held);
         let read = c.submit(0, get(KEY).with(r(2)));
         c.settle_without(is_held);
-        assert_eq!(c.shown(read), ["old"]);
+        assert_eq!(c.returned_values(read), ["old"]);
         let seen = c.response(read).context();
-        c.submit(0, put(KEY, "new").having_seen(&seen).with(w(2)));
+        c.submit(0, put(KEY, "new").with_context(&seen).with(w(2)));
         c.quietly(|c| c.run_without(20 * SECOND, is_held));
         assert!((0..3).all(|at| c.record(at, KEY).tombstones().is_empty()));
         for row in c.disks[2].keys(Family::Records) {
@@ -433,7 +440,8 @@ fn replicas_send_no_unrequested_records_to_a_joining_node() {
     for key in &keys {
         c.store(0, put(key, "v").with(w(3)));
     }
-    let (sent, asked_for) = (Cell::new(0), Cell::new(0));
+    let sent = Cell::new(0);
+    let asked_for = Cell::new(0);
     let count = |e: &Envelope| {
         if let Some(MaintenanceRequest::Reconcile(_) | MaintenanceRequest::Stream(_)) =
             e.as_maintenance()

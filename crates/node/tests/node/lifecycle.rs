@@ -29,7 +29,7 @@ fn unfounded() -> Cluster {
 fn empty_nodes_wait_until_one_of_them_founds_the_cluster() {
     let mut c = unfounded();
     assert_eq!(states(&c), [LifecycleState::Waiting; 3]);
-    assert_says(&c.nodes[0].ready().unwrap_err(), "quorate create-cluster");
+    assert_contains(&c.nodes[0].ready().unwrap_err(), "quorate create-cluster");
     c.input(0, Input::ForceStart);
     assert_eq!(c.nodes[0].state(), LifecycleState::Waiting);
 
@@ -60,7 +60,7 @@ fn an_empty_member_has_lost_state_even_if_no_peer_remembers_it() {
     c.restart_with(2, |config| config.is_founder = true);
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(c.counted(1, "LossDetected"), 1);
+    assert_eq!(c.event_count(1, "LossDetected"), 1);
     assert!(c.nodes[1].inspect().incomplete_vnodes() > 0);
 }
 
@@ -73,7 +73,7 @@ fn a_restored_single_node_keeps_its_data_and_waits_for_an_operator() {
     c.input(0, Input::FoundCluster);
     c.stop_and_start(0);
     assert_eq!(c.nodes[0].awaited_command(), Some(StartCommand::ForceStart));
-    assert_says(&c.nodes[0].ready().unwrap_err(), "quorate force-start");
+    assert_contains(&c.nodes[0].ready().unwrap_err(), "quorate force-start");
     assert_matches!(c.rejected(0, get(KEY)), Rejection::Recovering(_));
 
     c.input(0, Input::ForceStart);
@@ -98,8 +98,8 @@ fn restored_nodes_follow_the_one_that_is_forced_to_start() {
 #[test]
 fn a_power_loss_of_all_nodes_needs_no_operator() {
     for nodes in [1, 3] {
-        let c = Cluster::at_rest_in(&vec!["here"; nodes], no_maintenance());
-        let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
+        let mut c = Cluster::at_rest_in(&vec!["here"; nodes], no_maintenance())
+            .with_bucket(linearizable(BucketKind::MultiValue));
         c.call_and_wait(0, put(KEY, "v")).token();
         c.run_for(2 * SECOND);
         for at in 0..nodes {
@@ -127,9 +127,9 @@ fn a_proposer_completes_no_phase_before_its_own_disk_has_the_request() {
 
 /// It starts from the same files as before, and its peers may not know of any commit.
 #[test]
-fn a_wiped_joining_node_is_not_taken_for_a_new_one() {
-    let c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
-    let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
+fn a_wiped_joining_node_is_not_mistaken_for_a_new_one() {
+    let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance())
+        .with_bucket(linearizable(BucketKind::MultiValue));
     let join = |c: &mut Cluster| {
         c.start_empty(3);
         c.reconnect(3);

@@ -28,10 +28,12 @@ fn the_number_of_metadata_pairs_is_limited() {
     let nameless = c.submit(0, put_with_meta([String::new()]));
     c.settle();
     assert!(c.is_written(most));
-    let why = c.response(more).why(Rejection::InvalidArgument);
+    let why = c
+        .response(more)
+        .rejection_message(Rejection::InvalidArgument);
     assert_eq!(why, "too many metadata entries: 65 (limit 64)");
-    let why = c.response(nameless).why(Rejection::Malformed);
-    assert_says(&why, "metadata name is empty");
+    let why = c.response(nameless).rejection_message(Rejection::Malformed);
+    assert_contains(&why, "metadata name is empty");
 }
 
 #[test]

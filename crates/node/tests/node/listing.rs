@@ -53,7 +53,7 @@ fn every_node_lists_the_keys_with_a_value_in_order() {
 }
 
 #[test]
-fn a_full_page_says_where_the_next_one_starts() {
+fn a_full_page_returns_a_continuation_cursor() {
     let mut c = Cluster::of(3);
     for key in ["a", "b", "c"] {
         c.store(0, put(key, "v"));
@@ -93,7 +93,7 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
     );
     c.lose(0, asked[0]);
     c.down(0, asked[0]);
-    assert_says(&c.log, "counts ListReplicaLost");
+    assert_contains(&c.log, "counts ListReplicaLost");
     assert_eq!(c.wait_for(caller).listing().keys.len(), 20);
 
     // If no other replica is left, the listing fails at once.
@@ -119,7 +119,7 @@ fn a_listing_escalates_to_other_replicas_if_one_is_slow() {
     let slow = c.wire[0].to;
     c.lose(0, slow);
     c.pass(SECOND);
-    assert_says(&c.log, "counts ListEscalated");
+    assert_contains(&c.log, "counts ListEscalated");
     assert_eq!(c.wait_for(caller).listing().keys, ["a"]);
 }
 
@@ -127,10 +127,10 @@ fn a_listing_escalates_to_other_replicas_if_one_is_slow() {
 fn a_key_that_one_replica_lacks_is_listed_and_repaired() {
     for stale in 0..3 {
         let mut c = Cluster::of(3);
-        let v = record_with(&[(foreign(1), "v")], &[]);
+        let v = record_with(&[(foreign_dot(1), "v")], &[]);
         c.store_record_on((0..3).filter(|at| *at != stale), "k", &v);
         assert_eq!(keys(&mut c, 0, all().with(r(3))), ["k"]);
-        assert_says(&c.log, "counts ListMismatch");
+        assert_contains(&c.log, "counts ListMismatch");
         c.settle();
         assert_eq!(c.record(stale, "k").live().len(), 1, "repaired");
     }
@@ -140,7 +140,7 @@ fn a_key_that_one_replica_lacks_is_listed_and_repaired() {
 fn a_deleted_key_is_not_listed_if_one_replica_missed_the_delete() {
     for missed in 0..3 {
         let mut c = Cluster::of(3);
-        let d = foreign(1);
+        let d = foreign_dot(1);
         for at in 0..3 {
             c.store_record(at, "k", &record_with(&[(d, "v")], &[]));
             if at != missed {
@@ -162,7 +162,7 @@ fn with_missed_deletes(deletes: u64) -> Cluster {
     }
     for number in 1..=deletes {
         let key = format!("{number:05}");
-        let dot = foreign(number);
+        let dot = foreign_dot(number);
         c.store_record(0, &key, &record_with(&[], &[dot]));
         c.store_record(1, &key, &record_with(&[(dot, "v")], &[]));
     }
@@ -172,7 +172,7 @@ fn with_missed_deletes(deletes: u64) -> Cluster {
 
 #[test]
 #[ignore = "slow"]
-fn small_pages_pass_missed_deletes_at_the_rate_of_default_pages() {
+fn small_pages_skip_missed_deletes_as_fast_as_default_pages() {
     for (deletes, limit, pages_max) in [(900, 1, 2), (3_600, 1, 5), (3_600, 50, 4)] {
         let mut c = with_missed_deletes(deletes);
         let mut listed = Vec::new();
@@ -220,7 +220,8 @@ fn two_concurrent_deletes_leave_nothing_to_list() {
     // There are two siblings, and each of two replicas knows that the other's value was removed.
     // Each replica has one live value, but together they have none.
     let mut c = Cluster::of(3);
-    let (d, e) = (foreign(1), foreign(2));
+    let d = foreign_dot(1);
+    let e = foreign_dot(2);
     c.store_record(0, "k", &record_with(&[(d, "v")], &[e]));
     c.store_record(1, "k", &record_with(&[(e, "w")], &[d]));
     c.store_record(2, "k", &record_with(&[(d, "v"), (e, "w")], &[]));
@@ -323,8 +324,10 @@ fn impossible_listings_are_rejected() {
         (all().with(r(0)), "r=0"),
     ] {
         let caller = c.submit(0, request);
-        let why = c.response(caller).why(Rejection::InvalidArgument);
-        assert_says(&why, word);
+        let why = c
+            .response(caller)
+            .rejection_message(Rejection::InvalidArgument);
+        assert_contains(&why, word);
     }
 }
 
@@ -374,7 +377,7 @@ fn a_listing_with_values_returns_what_gets_return() {
     c.unlink(0, 1);
     for i in 0..5 {
         let key = format!("key-{i:02}");
-        c.store(2, put(&key, "new").keeping_all());
+        c.store(2, put(&key, "new").with_empty_context());
         c.store(2, delete(&format!("key-{:02}", i + 5)));
     }
     c.link(0, 1);
@@ -398,11 +401,12 @@ fn a_listing_with_values_returns_what_gets_return() {
     let before = contents(&mut c, 0, None);
     c.store(0, put("key-19", "old"));
     let changed = contents(&mut c, 0, None);
-    let changed = changed
+    let changed: Vec<&String> = changed
         .iter()
         .zip(&before)
-        .filter(|(new, old)| new.1 != old.1);
-    let changed: Vec<&String> = changed.map(|(new, _)| &new.0).collect();
+        .filter(|(new, old)| new.1 != old.1)
+        .map(|(new, _)| &new.0)
+        .collect();
     assert_eq!(changed, ["key-19"], "only its version is another one");
     let beyond = Request::List(ListRequest {
         partition: Some(Partition(9_999)),
@@ -455,7 +459,7 @@ fn a_scan_at_a_node_that_is_no_replica_is_rejected() {
     else {
         panic!("not rejected");
     };
-    assert_says(&why, "not a replica of partition");
+    assert_contains(&why, "not a replica of partition");
 }
 
 #[test]
@@ -529,7 +533,7 @@ proptest! {
         let mut c = Cluster::limited(3, |l| l.slice_units = slice_units);
         let mut expected: BTreeMap<&str, bool> = BTreeMap::new();
         for (counter, (key, copies)) in bucket.iter().enumerate() {
-            let dot = foreign(counter as u64 + 1);
+            let dot = foreign_dot(counter as u64 + 1);
             for (node, copy) in copies.iter().enumerate() {
                 match copy {
                     ReplicaKeyState::Nothing => {}

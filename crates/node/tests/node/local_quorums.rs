@@ -27,7 +27,7 @@ fn is_forwarded_to_us(e: &Envelope) -> bool {
 
 /// The replicas in `eu` are silent for 300 ms, so they are overdue and rank last.
 #[test]
-fn a_slow_region_keeps_its_requests() {
+fn requests_stay_in_their_region_even_if_it_is_slow() {
     let mut c = Cluster::at_rest_in(&FOUR_AND_FOUR, no_maintenance());
     let (entry, _) = roles(&c);
     c.store(entry, put(KEY, "v"));
@@ -55,7 +55,7 @@ fn a_rejection_does_not_move_a_request_to_another_region() {
     let mut c = Cluster::in_regions(&FOUR_AND_FOUR);
     let (entry, replicas) = roles(&c);
     for at in &replicas {
-        c.free_bytes(*at, 10);
+        c.set_free_bytes(*at, 10);
     }
     for at in [entry, replicas[0]] {
         assert_matches!(c.rejected(at, put(KEY, "v")), Rejection::DiskFull { .. });
@@ -82,12 +82,12 @@ fn only_a_sloppy_request_leaves_a_region_without_connected_replicas() {
         put(KEY, "w").with(strict()),
         blind_delete,
     ] {
-        assert_says(&c.rejected(entry, request), "region eu has 0 of 3);");
+        assert_contains(&c.rejected(entry, request), "region eu has 0 of 3);");
     }
 }
 
 #[test]
-fn a_strict_redis_write_keeps_to_the_owner_of_its_region() {
+fn a_strict_redis_write_uses_only_the_owner_in_its_region() {
     let mut c = Cluster::for_redis(&FOUR_AND_FOUR);
     let (entry, replicas) = roles(&c);
     for at in replicas {
@@ -99,7 +99,7 @@ fn a_strict_redis_write_keeps_to_the_owner_of_its_region() {
 
 /// The node has just started. It is connected to `us`, and not yet to its own region.
 #[test]
-fn a_node_that_starts_does_not_take_its_region_for_down() {
+fn a_starting_node_does_not_assume_that_its_region_is_down() {
     let mut c = Cluster::in_regions(&FOUR_AND_FOUR);
     let (entry, _) = roles(&c);
     c.stop_and_start(entry);
@@ -123,7 +123,7 @@ fn with_bucket_in_eu_and_us(kind: BucketKind) -> Cluster {
     });
     c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(restricted)))
         .bucket();
-    c.rested()
+    c.warmed_up()
 }
 
 fn cut_eu_from_us(c: &mut Cluster) {
@@ -140,7 +140,7 @@ fn assert_needs_four(c: &mut Cluster, request: Request) {
 }
 
 #[test]
-fn in_a_region_without_copies_local_quorum_means_quorum() {
+fn local_quorum_means_quorum_in_a_region_without_replicas() {
     let mut c = with_bucket_in_eu_and_us(BucketKind::MultiValue);
     c.store(AP, put(KEY, "v"));
     assert_eq!(c.read(AP, get(KEY)), ["v"]);
@@ -154,7 +154,7 @@ fn in_a_region_without_copies_local_quorum_means_quorum() {
 
 /// Otherwise a `GET` could miss the client's own `SET`.
 #[test]
-fn in_a_region_without_copies_redis_writes_need_a_quorum_too() {
+fn redis_writes_need_a_quorum_in_a_region_without_replicas() {
     let mut c = with_bucket_in_eu_and_us(BucketKind::Redis);
     c.redis(AP, KEY, "SET v");
     cut_eu_from_us(&mut c);

@@ -163,7 +163,8 @@ fn a_deletion_by_repair_names_the_record_and_the_votes() {
 #[test]
 fn unreadable_hints_are_reported() {
     let (mut c, holder, target) = with_hint();
-    let (node, peer) = (field("node", holder), field("peer", target));
+    let node = field("node", holder);
+    let peer = field("peer", target);
     c.corrupt(holder, Family::Hints, KEY);
     c.open_links(target);
     let log = capture(|| c.run_for(SECOND));
@@ -181,7 +182,8 @@ fn a_rejected_handoff_names_the_peer_and_the_cause() {
     c.disks[target].fail_reads(0, 1_000);
     c.open_links(target);
     let log = capture(|| c.run_for(SECOND));
-    let (node, peer) = (field("node", holder), field("peer", target));
+    let node = field("node", holder);
+    let peer = field("peer", target);
     assert_logged(
         &log,
         &["WARN", "handoff failed", &node, &peer, "disk read failed"],
@@ -192,10 +194,10 @@ fn a_rejected_handoff_names_the_peer_and_the_cause() {
 fn handoff_timeouts_become_warnings_when_they_persist() {
     let (mut c, holder, target) = with_hint();
     c.open_links(target);
-    let log = capture(|| c.run_without(10 * SECOND, |e| e.goes(holder, target)));
+    let log = capture(|| c.run_without(10 * SECOND, |e| e.has_endpoints(holder, target)));
     assert_logged(&log, &["DEBUG", "handoff failed", "timed out"]);
     assert_eq!(count(&log, &["WARN"]), 0, "{log}");
-    let log = capture(|| c.run_without(60 * SECOND, |e| e.goes(holder, target)));
+    let log = capture(|| c.run_without(60 * SECOND, |e| e.has_endpoints(holder, target)));
     assert_logged(
         &log,
         &[
@@ -210,7 +212,7 @@ fn handoff_timeouts_become_warnings_when_they_persist() {
 /// Connects `target` for `time`, during which no message of `holder` reaches it.
 fn connect_without_delivery(c: &mut Cluster, holder: usize, target: usize, time: Duration) {
     c.link(holder, target);
-    c.run_without(time, |e| e.goes(holder, target));
+    c.run_without(time, |e| e.has_endpoints(holder, target));
     c.close_links(target);
 }
 
@@ -246,7 +248,7 @@ fn downtime_between_two_handoff_failures_causes_no_warning() {
 fn an_owner_that_steps_aside_reports_its_clock_once() {
     let mut c = Cluster::at_rest_with_spares(3, 0, no_maintenance())
         .with_bucket(linearizable(BucketKind::MultiValue))
-        .rested();
+        .warmed_up();
     let [owner, ..] = c.primaries(KEY);
     let log = capture(|| {
         for skew_ms in [10_000, 10_000, 0] {
@@ -263,7 +265,7 @@ fn an_owner_that_steps_aside_reports_its_clock_once() {
 #[test]
 fn an_aborted_exchange_names_the_failing_node() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    c.store_record(0, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(0, KEY, &record_with(&[(foreign_dot(1), "v")], &[]));
     c.disks[2].fail_reads(0, 1_000);
     let log = capture(|| {
         c.start_exchanges(0, 2);

@@ -11,7 +11,9 @@ use crate::harness::*;
 /// which only the fallback knows. The read applies this removal.
 #[test]
 fn a_removal_counts_if_no_hidden_value_explains_it() {
-    let (old, hidden, new) = (foreign(1), foreign(2), foreign(3));
+    let old = foreign_dot(1);
+    let hidden = foreign_dot(2);
+    let new = foreign_dot(3);
     for kept in [
         vec![(hidden, "hidden")],
         vec![(hidden, "hidden"), (new, "new")],
@@ -27,10 +29,10 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
         c.settle();
         let read = c.submit(p[0], get(KEY).with(r(2)));
         c.settle();
-        assert_eq!(c.counted(p[0], "FallbackRead"), 1);
+        assert_eq!(c.event_count(p[0], "FallbackRead"), 1);
         match kept.len() {
             1 => assert_eq!(c.response_to(read), Some(&absent())),
-            _ => assert_eq!(c.shown(read), ["new"]),
+            _ => assert_eq!(c.returned_values(read), ["new"]),
         }
     }
 }
@@ -40,7 +42,9 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
 #[test]
 fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
-    let (old, hidden, new) = (foreign(1), foreign(2), foreign(3));
+    let old = foreign_dot(1);
+    let hidden = foreign_dot(2);
+    let new = foreign_dot(3);
     let kept = record_with(&[(hidden, "hidden"), (new, "new")], &[old]);
     c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[2]));
     c.disconnect(p[2]);
@@ -53,8 +57,8 @@ fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
     c.store_record(p[0], KEY, &record_with(&[(new, "new")], &[old]));
     purge(&mut c, p[0], &[old]);
     c.settle();
-    assert_eq!(c.counted(p[0], "FallbackRead"), 1);
-    assert_eq!(c.shown(read), ["new"]);
+    assert_eq!(c.event_count(p[0], "FallbackRead"), 1);
+    assert_eq!(c.returned_values(read), ["new"]);
 }
 
 /// A primary replies to the read. Then it receives the value that a fallback holds as a hint, and
@@ -62,7 +66,10 @@ fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
 #[test]
 fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
-    let (old, new, newer, beside) = (foreign(1), foreign(2), foreign(3), foreign(4));
+    let old = foreign_dot(1);
+    let new = foreign_dot(2);
+    let newer = foreign_dot(3);
+    let beside = foreign_dot(4);
     let before = record_with(&[(old, "old"), (beside, "beside")], &[]);
     c.store_record(p[0], KEY, &before);
     let kept = record_with(&[(new, "new"), (beside, "beside")], &[old]);
@@ -76,16 +83,18 @@ fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
     c.settle();
     c.pass(SECOND);
     c.settle();
-    assert_eq!(c.counted(p[0], "FallbackRead"), 1);
-    assert_eq!(c.shown(read), ["newer", "beside"]);
+    assert_eq!(c.event_count(p[0], "FallbackRead"), 1);
+    assert_eq!(c.returned_values(read), ["newer", "beside"]);
 }
 
 /// The same, but a duplicate of the first reply arrives after the second question. It must not
 /// count as the second reply.
 #[test]
-fn a_duplicate_reply_does_not_count_for_a_second_question() {
+fn a_duplicate_reply_does_not_count_for_a_second_query() {
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, no_maintenance()));
-    let (old, new, newer) = (foreign(1), foreign(2), foreign(3));
+    let old = foreign_dot(1);
+    let new = foreign_dot(2);
+    let newer = foreign_dot(3);
     c.store_record(p[1], KEY, &record_with(&[(old, "old")], &[]));
     let kept = record_with(&[(new, "new")], &[old]);
     c.inject(p[1], f[0], c.hint(u64::MAX, &kept, p[2]));
@@ -105,13 +114,13 @@ fn a_duplicate_reply_does_not_count_for_a_second_question() {
     c.arrive(first.expect("a reply"));
     assert_eq!(c.response_to(read), None);
     c.settle();
-    assert_eq!(c.shown(read), ["newer"]);
+    assert_eq!(c.returned_values(read), ["newer"]);
 }
 
 /// Makes a replica purge these tombstones, as after a confirmation by all replicas.
 fn purge(c: &mut Cluster, at: usize, dots: &[Dot]) {
     let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(dots));
-    c.receive_earlier(at, c.maintenance(u64::MAX, asked));
+    c.deliver_silently(at, c.maintenance(u64::MAX, asked));
     c.run_due_steps(at);
     c.sync(at);
     assert!(c.record(at, KEY).tombstones().is_empty());
@@ -122,8 +131,10 @@ fn purge(c: &mut Cluster, at: usize, dots: &[Dot]) {
 /// next attempt, the tombstone of the deleted value is purged again. The hint must not wait for
 /// the second check. Regression test for seed 406 of `changes`.
 #[test]
-fn a_hint_with_a_deleted_value_is_put_off_only_once() {
-    let (deleted, shown, new) = (foreign(1), foreign(3), foreign(5));
+fn a_hint_with_a_deleted_value_is_deferred_only_once() {
+    let deleted = foreign_dot(1);
+    let shown = foreign_dot(3);
+    let new = foreign_dot(5);
     let mut c = Cluster::at_rest(3, with_gc());
     for at in 0..3 {
         c.store_record(at, KEY, &record_with(&[(deleted, "deleted")], &[]));
@@ -139,5 +150,5 @@ fn a_hint_with_a_deleted_value_is_put_off_only_once() {
         let expected = if id == 1 { "shown" } else { "new" };
         c.assert_live(0..3, KEY, &[expected]);
     }
-    assert_eq!(c.counted(0, "MissingValueChecked"), 2);
+    assert_eq!(c.event_count(0, "MissingValueChecked"), 2);
 }

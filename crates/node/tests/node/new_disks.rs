@@ -11,7 +11,7 @@ fn with_lww_bucket(regions: &[&str]) -> Cluster {
     let mut c = Cluster::at_rest_in(regions, no_maintenance());
     c.create_with_kind(BucketKind::Lww);
     c.advance_clocks(SECOND);
-    c.rested()
+    c.warmed_up()
 }
 
 #[track_caller]
@@ -59,18 +59,18 @@ fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
 /// The node takes the bucket for an ordinary one, and its empty replica would be a read quorum.
 #[test]
 fn l1_a_node_with_an_empty_disk_does_not_report_that_a_linearizable_key_is_missing() {
-    let c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
-    let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
+    let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance())
+        .with_bucket(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, put(KEY, "v")).token();
-    let mut c = c.rested();
+    let mut c = c.warmed_up();
     c.start_empty(2);
-    let rejected = c.rejected(2, get(KEY).with(alone()));
-    assert_says(&rejected, "waiting for a healthy peer");
+    let rejected = c.rejected(2, get(KEY).with(single_replica()));
+    assert_contains(&rejected, "waiting for a healthy peer");
 
     c.link(0, 2);
     c.deliver_all(|e| !is_table(e));
     c.hold(is_table);
-    c.submit(2, get(KEY).with(alone()));
+    c.submit(2, get(KEY).with(single_replica()));
     assert_eq!(c.recipients(is_forwarded), [0]);
 }
 
@@ -87,7 +87,7 @@ fn a_cut_off_node_with_a_restored_directory_coordinates_no_write() {
 
 /// The only node that it reaches has missed the creation.
 #[test]
-fn one_of_four_other_nodes_is_not_enough() {
+fn one_of_four_peers_is_not_enough_for_a_node_with_an_empty_disk() {
     let mut c = Cluster::at_rest_in(&["here"; 5], no_maintenance());
     let [new, stale, _] = c.primaries(KEY);
     c.disconnect(stale);
@@ -106,7 +106,7 @@ fn one_of_four_other_nodes_is_not_enough() {
 
 /// The first write to a bucket announces only that bucket.
 #[test]
-fn an_announced_bucket_is_no_comparison_and_a_lost_table_is_requested_again() {
+fn a_bucket_announcement_does_not_replace_a_retried_table_sync() {
     let mut c = with_lww_bucket(&["here"; 3]);
     c.start_empty(2);
     c.link(0, 2);

@@ -50,8 +50,8 @@ fn a_repair_gives_every_replica_the_data_of_all() {
     let (first, second) = two_keys(&c);
     let replicas = c.primaries(&first);
     let [_, b, d] = replicas;
-    c.store_record(b, &first, &record_with(&[(foreign(1), "of b")], &[]));
-    c.store_record(d, &second, &record_with(&[(foreign(2), "of d")], &[]));
+    c.store_record(b, &first, &record_with(&[(foreign_dot(1), "of b")], &[]));
+    c.store_record(d, &second, &record_with(&[(foreign_dot(2), "of d")], &[]));
     c.settle();
     let stored = |c: &Cluster| -> Vec<(bool, bool)> {
         let has = |at: usize, key: &str| c.nodes[at].inspect().stored(BUCKET, key).is_some();
@@ -93,10 +93,13 @@ fn a_repair_names_unreachable_replicas_and_repairs_the_rest() {
     c.run_in_steps(100 * MS, MS);
     let done = repair_result(&c, asked);
     assert_eq!(done.exchanges, 1);
-    let [why] = &done.unfinished[..] else {
+    let [reason] = &done.unfinished[..] else {
         panic!("one is unreachable: {done:?}");
     };
-    assert!(why.contains("n2") && why.contains("unreachable"), "{why}");
+    assert!(
+        reason.contains("n2") && reason.contains("unreachable"),
+        "{reason}"
+    );
 
     // A node that goes down during the repair is reported too.
     let asked = repair(&mut c, 0, partition);
@@ -119,10 +122,10 @@ fn a_repair_that_times_out_reports_what_was_done() {
         c.settle();
     }
     let done = repair_result(&c, asked);
-    let [why] = &done.unfinished[..] else {
+    let [reason] = &done.unfinished[..] else {
         panic!("one is silent: {done:?}");
     };
-    assert_says(&why, "timed out");
+    assert_contains(&reason, "timed out");
     assert_eq!(c.nodes[0].in_flight(), 0);
 }
 
@@ -130,7 +133,10 @@ fn a_repair_that_times_out_reports_what_was_done() {
 fn impossible_repairs_are_rejected() {
     let mut c = hourly(3);
     let asked = repair(&mut c, 0, 8);
-    assert_matches!(c.rejection(asked), Rejection::InvalidArgument(why) if why.contains("0 to 7"));
+    assert_matches!(
+        c.rejection(asked),
+        Rejection::InvalidArgument(reason) if reason.contains("0 to 7")
+    );
     let mut c = Cluster::of(3);
     let asked = repair(&mut c, 0, 0);
     assert_matches!(c.rejection(asked), Rejection::InvalidArgument(_));
@@ -154,7 +160,7 @@ fn status_shows_the_last_exchange_and_pending_maintenance() {
     for at in [0, 1] {
         c.unlink(at, 2);
     }
-    let removed = record_with(&[], &[foreign(1)]);
+    let removed = record_with(&[], &[foreign_dot(1)]);
     c.store_record(0, "k", &removed);
     c.run_in_steps(10 * MS, MS);
     c.pass(40 * SECOND);

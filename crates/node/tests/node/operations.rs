@@ -67,7 +67,7 @@ fn status_names_nodes_that_do_not_respond_within_a_second() {
     assert_eq!(reporting_nodes(&alone), ["n0"]);
     assert_eq!(alone.silent, ["n1", "n2", "n3", "n4"]);
     let why = alone.nodes[0].not_ready.as_deref().expect("a minority");
-    assert_says(&why, "2 of 5");
+    assert_contains(&why, "2 of 5");
     assert_eq!(c.nodes[0].in_flight(), 0);
 
     // If a node goes down, the status request stops waiting for it.
@@ -160,7 +160,7 @@ fn the_clusters_own_data_can_be_read_under_overload() {
 
 /// Otherwise a client could take all places with requests that wait for a hung replica.
 #[test]
-fn requests_end_when_their_clients_are_gone_and_their_writes_stay() {
+fn a_client_disconnect_cancels_requests_but_keeps_their_writes() {
     let mut c = Cluster::of(3);
     let write = c.submit_within(0, 300_000, put("k", "v").with(w(3)));
     let read = c.submit_within(0, 300_000, get("k").with(r(3)));
@@ -220,22 +220,22 @@ fn a_coordinator_of_an_abandoned_request_is_still_the_first_choice() {
 #[test]
 fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
     let mut c = Cluster::of(3);
-    c.free_bytes(0, 99);
+    c.set_free_bytes(0, 99);
     let context = c.call(0, put("k", "old")).context();
     assert!(c.record(0, "k").is_empty());
     assert_eq!(c.nodes[0].ready(), Ok(()));
 
     // Only one node has room. The first one that is asked may reject.
     for full in [1, 2] {
-        c.free_bytes(full, 99);
+        c.set_free_bytes(full, 99);
         c.store(0, put("l", "v").with(w(1)));
-        c.free_bytes(full, 100);
+        c.set_free_bytes(full, 100);
     }
 
     // No node has room.
-    c.free_bytes(1, 99);
-    c.free_bytes(2, 99);
-    let rejected = c.call(0, put("k", "new").having_seen(&context));
+    c.set_free_bytes(1, 99);
+    c.set_free_bytes(2, 99);
+    let rejected = c.call(0, put("k", "new").with_context(&context));
     let full = Rejection::DiskFull {
         free: 99,
         needed: 100,
@@ -244,17 +244,17 @@ fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
     assert!(rejected.nothing_happened());
 
     assert_eq!(c.read(0, get("k").with(r(3))), ["old"]);
-    c.change(0, delete("k").having_seen(&context).with(w(3)));
+    c.change(0, delete("k").with_context(&context).with(w(3)));
 
     // The disk has exactly the required free space again.
-    c.free_bytes(0, 100);
+    c.set_free_bytes(0, 100);
     c.store(0, put("k", "newest").with(w(1)));
 }
 
 #[test]
 fn a_replica_with_a_full_disk_does_not_count_for_puts() {
     let mut c = Cluster::of(3);
-    c.free_bytes(2, 0);
+    c.set_free_bytes(2, 0);
     let two = c.submit(0, put("k", "v").with(w(2)));
     let three = c.submit(0, put("l", "v").with(w(3)));
     c.settle();
@@ -271,7 +271,7 @@ fn a_replica_with_a_full_disk_does_not_count_for_puts() {
     assert_eq!(c.read(0, get("l").with(r(3))), ["v"]);
     assert!(c.record(2, "l").live().is_empty());
 
-    c.free_bytes(2, 1000);
+    c.set_free_bytes(2, 1000);
     assert_eq!(c.read(0, get("l").with(r(3))), ["v"]);
     assert_eq!(
         c.record(2, "l").live().len(),
@@ -284,9 +284,10 @@ fn a_replica_with_a_full_disk_does_not_count_for_puts() {
 #[test]
 fn a_full_disk_rejects_a_new_value_together_with_its_removals() {
     let mut c = Cluster::of(3);
-    let (old, new) = (foreign(1), foreign(2));
+    let old = foreign_dot(1);
+    let new = foreign_dot(2);
     c.store_record(1, "k", &record_with(&[(old, "old")], &[]));
-    c.free_bytes(1, 0);
+    c.set_free_bytes(1, 0);
     let rejected = |c: &mut Cluster, record: &Record| {
         let message = c.merge(5, "k", record);
         let replies = c.replies_after(|c| {
@@ -325,7 +326,7 @@ fn a_node_that_does_not_know_its_free_space_accepts_puts() {
 #[test]
 fn a_node_with_a_full_disk_reports_it_and_stays_ready() {
     let mut c = Cluster::of(3);
-    c.free_bytes(0, 1);
+    c.set_free_bytes(0, 1);
     let report = c.call(1, Request::Status).status().nodes[0].clone();
     assert_eq!(
         (report.disk_free_bytes, report.disk_reserve_bytes),
@@ -404,7 +405,7 @@ fn a_trace_follows_its_request_to_every_node() {
 #[test]
 fn a_repair_belongs_to_the_trace_of_its_read() {
     let mut c = Cluster::of(3);
-    c.store_record(0, "k", &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(0, "k", &record_with(&[(foreign_dot(1), "v")], &[]));
     traced(&mut c, 0, get("k").with(r(3)));
     let mut repairs = 0;
     while !c.wire.is_empty() {
@@ -438,8 +439,9 @@ fn the_coordinators_own_replica_is_reported_for_traces_if_enabled() {
         c.replicate(0, replica);
     }
     c.settle();
-    let steps = c.own_replica.iter();
-    let traced_steps: Vec<_> = steps
+    let traced_steps: Vec<_> = c
+        .own_replica
+        .iter()
         .map(|(at, step)| (*at, step.trace, step.what))
         .collect();
     let expected = ["stored and synced", "sync pending"];
@@ -492,8 +494,12 @@ fn a_slow_request_is_reported_with_the_times_of_its_replicas() {
     c.wire.clear();
     c.pass(6 * SECOND);
     assert_eq!(c.slow[0].1.outcome, "QuorumTimeout");
-    let others = c.replicas(&far).into_iter().filter(|node| *node != near);
-    let mut others: Vec<NodeId> = others.map(|node| NodeId(node as u64)).collect();
+    let mut others: Vec<NodeId> = c
+        .replicas(&far)
+        .into_iter()
+        .filter(|node| *node != near)
+        .map(|node| NodeId(node as u64))
+        .collect();
     others.sort();
     assert_eq!(c.slow[0].1.silent, others);
 }

@@ -49,7 +49,8 @@ fn is_merge_for_n2(e: &Envelope) -> bool {
 /// Overwrites these keys in turn, each for 100 ms. Each write reaches n2 100 ms late. Returns the
 /// number of requests of exchanges.
 fn write_with_lag(c: &mut Cluster, keys: &[String], time: Duration) -> usize {
-    let (mut late, mut requests) = (VecDeque::new(), 0);
+    let mut late = VecDeque::new();
+    let mut requests = 0;
     for step in 0..(ms(time) / ms(STEP)) as usize {
         c.submit(0, put(&keys[step / WRITES_IN_FLIGHT % keys.len()], "v"));
         requests += exchange_requests(c, STEP, is_merge_for_n2).len();
@@ -66,7 +67,7 @@ fn write_with_lag(c: &mut Cluster, keys: &[String], time: Duration) -> usize {
 
 /// Node 2 misses a write, and no node notices.
 fn lose_write(c: &mut Cluster, key: &str) {
-    c.store_record_on(0..2, key, &record_with(&[(foreign(1), "lost")], &[]));
+    c.store_record_on(0..2, key, &record_with(&[(foreign_dot(1), "lost")], &[]));
 }
 
 /// At any time, one or two partitions differ. Half a second later, they are equal again.
@@ -77,7 +78,7 @@ fn writes_in_flight_cause_no_exchange() {
     let keys: Vec<String> = (0..8).flat_map(key_of).collect();
     assert_eq!(write_with_lag(&mut c, &keys, 10 * SECOND), 0);
     assert!(
-        c.counted(2, "ExchangeCompleted") >= 3 * 8,
+        c.event_count(2, "ExchangeCompleted") >= 3 * 8,
         "it has compared"
     );
 }
@@ -137,7 +138,8 @@ fn time_until(
 fn repair_time(has_reconnected: bool, overloaded: &[usize]) -> Duration {
     let mut filled = PopulatedCluster::new(500, comparing());
     (0..500).for_each(|i| filled.put(i, &[0, 1]));
-    let (mut c, keys) = (filled.c, filled.keys);
+    let mut c = filled.c;
+    let keys = filled.keys;
     if has_reconnected {
         c.disconnect(2);
         c.reconnect(2);
@@ -150,7 +152,8 @@ fn repair_time(has_reconnected: bool, overloaded: &[usize]) -> Duration {
 
 #[test]
 fn an_overloaded_node_catches_up_at_full_speed() {
-    let (usual, overloaded) = (repair_time(true, &[]), repair_time(true, &[2]));
+    let usual = repair_time(true, &[]);
+    let overloaded = repair_time(true, &[2]);
     assert!(
         overloaded <= usual + usual / 4,
         "{usual:?} and {overloaded:?}"
@@ -159,7 +162,8 @@ fn an_overloaded_node_catches_up_at_full_speed() {
 
 #[test]
 fn an_overloaded_node_defers_routine_exchanges() {
-    let (usual, overloaded) = (repair_time(false, &[]), repair_time(false, &[2]));
+    let usual = repair_time(false, &[]);
+    let overloaded = repair_time(false, &[2]);
     assert!(overloaded > usual + SECOND, "{usual:?} and {overloaded:?}");
 }
 

@@ -41,12 +41,13 @@ fn collect(c: &mut Cluster) -> u32 {
 /// Three nodes whose keys, all in one partition, have a value and the tombstone of its sibling.
 fn with_tombstones(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster, Vec<String>) {
     let mut c = Cluster::at_rest(3, purging_overwrites(limits));
-    let (keys, value) = (c.keys_of_one_partition(keys), "v".repeat(value_bytes));
+    let keys = c.keys_of_one_partition(keys);
+    let value = "v".repeat(value_bytes);
     for key in &keys {
         c.quietly(|c| {
             let seen = c.store(0, put(key, "deleted")).context();
-            c.store(0, put(key, &value).keeping_all());
-            c.store(0, delete(key).having_seen(&seen));
+            c.store(0, put(key, &value).with_empty_context());
+            c.store(0, delete(key).with_context(&seen));
         });
     }
     assert_eq!(c.rows(0, Family::Tombstones), keys.len());
@@ -88,8 +89,8 @@ fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
             key,
             &Record::from_parts(Vec::new(), c.record(1, key).tombstones().clone()),
         );
-        let seen = c.store(0, put(key, "d").keeping_all()).context();
-        c.store(0, put(key, "e").having_seen(&seen));
+        let seen = c.store(0, put(key, "d").with_empty_context()).context();
+        c.store(0, put(key, "e").with_context(&seen));
         assert_eq!(c.live(1, key), ["kept", "e"]);
     }
 }
@@ -99,7 +100,8 @@ fn purged_tombstones_do_not_spread() {
     let mut filled = PopulatedCluster::with_holes(1_200);
     filled.lose_disk();
     filled.recover();
-    let (mut c, keys) = (filled.c, filled.keys);
+    let mut c = filled.c;
+    let keys = filled.keys;
     assert!(c.total("PageStreamed") > 0);
     assert!(
         keys.iter()
@@ -111,7 +113,7 @@ fn purged_tombstones_do_not_spread() {
         c.store_record(
             2,
             key,
-            &record_with(&[(foreign(9_000 + i as u64), "sibling")], &[]),
+            &record_with(&[(foreign_dot(9_000 + i as u64), "sibling")], &[]),
         );
     }
     c.read(0, get(&keys[0]).with(r(3)));
@@ -139,7 +141,7 @@ fn grown_records_are_purged_in_bounded_steps() {
         let keys = c.keys_of_one_partition(64);
         for (i, key) in (1..).zip(&keys) {
             let dots: Vec<Dot> = (0..=intervals)
-                .map(|round| foreign(64 * round + i))
+                .map(|round| foreign_dot(64 * round + i))
                 .collect();
             let (live, removed) = dots.split_last().unwrap();
             c.quietly(|c| c.store_record_on(0..3, key, &record_with(&[(*live, "v")], removed)));
@@ -161,7 +163,7 @@ fn grown_records_are_purged_in_bounded_steps() {
 /// different pages of the clock.
 #[test]
 #[ignore = "slow"]
-fn a_node_or_a_region_that_was_away_leaves_no_debt() {
+fn a_node_or_region_outage_leaves_no_tombstone_backlog() {
     for (regions, away) in [(&EU_AND_US[..3], 2..3), (&EU_AND_US[..], 3..6)] {
         let [few, many] = [360, 1_440].map(|count| {
             let limits = Limits {
@@ -200,13 +202,17 @@ fn a_dot_that_only_one_other_replica_has_seen_is_not_adopted() {
         },
     );
     let keys = c.keys_of_one_partition(2);
-    let late = record_with(&[(foreign(1), "late")], &[]);
+    let late = record_with(&[(foreign_dot(1), "late")], &[]);
     c.store_record(0, &keys[0], &late);
     lose_record(&c.disks[0], &keys[0], true);
     c.reboot(0);
-    c.store_record_on(0..3, &keys[1], &record_with(&[], &[foreign(1), foreign(2)]));
+    c.store_record_on(
+        0..3,
+        &keys[1],
+        &record_with(&[], &[foreign_dot(1), foreign_dot(2)]),
+    );
     c.run_for(10 * SECOND);
-    assert!(c.has_nothing(1, &keys[1]));
+    assert!(c.has_no_record(1, &keys[1]));
     c.store_record(1, &keys[0], &late);
     assert_eq!(c.live(1, &keys[0]), ["late"]);
 }
@@ -233,7 +239,7 @@ fn confirmations_share_a_sync_and_wait_for_it() {
     };
     let submit = |c: &mut Cluster, counter| {
         let request = c.submit(1, put(KEY, "unsynced").with(w(1)));
-        let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(counter)]));
+        let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign_dot(counter)]));
         let before = c.disks[1].pending();
         c.inject(0, 1, c.maintenance(u64::MAX - counter, asked));
         c.run_due_steps(1);
@@ -272,7 +278,7 @@ fn the_backlog_ages_while_a_replica_confirms_nothing() {
     let mut c = Cluster::at_rest(3, purging_overwrites(with_gc()));
     let [first, _, full] = c.primaries(KEY);
     c.store(first, put(KEY, "a").with(w(3)));
-    c.free_bytes(full, 0);
+    c.set_free_bytes(full, 0);
     c.store(first, put(KEY, "b"));
     c.run_for(30 * SECOND);
     assert!(c.nodes[first].maintenance_status().gc_backlog_seconds > Some(25));
@@ -287,8 +293,8 @@ fn the_dot_cache_follows_the_writes_that_do_not_use_it() {
     }
     collect(&mut c);
     c.store(0, put(KEY, "kept"));
-    let seen = c.store(0, put(KEY, "d").keeping_all()).context();
-    c.store(0, put(KEY, "e").having_seen(&seen));
+    let seen = c.store(0, put(KEY, "d").with_empty_context()).context();
+    c.store(0, put(KEY, "e").with_context(&seen));
     assert_eq!(c.live(1, KEY), ["kept", "e"]);
 }
 
@@ -320,9 +326,9 @@ fn a_hole_in_a_clock_leaves_no_residual_tombstones_for_cold_keys() {
 #[test]
 fn a_replica_bounds_the_work_of_one_request() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    let mut asked = c.tombstones(&[foreign(2)]);
+    let mut asked = c.tombstones(&[foreign_dot(2)]);
     let entry = asked.keys.remove(0);
-    let removed: Vec<Dot> = (1..4_000).map(|i| foreign(2 * i)).collect();
+    let removed: Vec<Dot> = (1..4_000).map(|i| foreign_dot(2 * i)).collect();
     let record = record_with(&[], &removed);
     for key in keys_where(64, |key| c.vnode(key) == asked.vnode) {
         c.quietly(|c| c.store_record(1, &key, &record));
@@ -347,8 +353,8 @@ fn a_replica_bounds_the_work_of_one_request() {
 #[test]
 fn two_collectors_do_not_livelock() {
     let mut c = Cluster::at_rest(3, with_gc());
-    let removed = [foreign(1), foreign(3), foreign(4)];
-    let record = record_with(&[(foreign(5), "v")], &removed);
+    let removed = [foreign_dot(1), foreign_dot(3), foreign_dot(4)];
+    let record = record_with(&[(foreign_dot(5), "v")], &removed);
     c.store_record_on(0..3, KEY, &record);
     c.run_for(2 * SECOND);
     c.store_record(c.primaries(KEY)[1], KEY, &record);

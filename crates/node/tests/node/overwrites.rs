@@ -31,9 +31,9 @@ fn concurrent_puts_do_not_remove_each_other() {
 fn an_empty_context_removes_nothing() {
     let mut c = Cluster::of(3);
     c.store(0, put("k", "one"));
-    c.store(0, put("k", "two").keeping_all());
+    c.store(0, put("k", "two").with_empty_context());
     assert_eq!(c.read_all("k"), ["one", "two"]);
-    c.change(1, delete("k").keeping_all());
+    c.change(1, delete("k").with_empty_context());
     assert_eq!(c.read_all("k"), ["one", "two"]);
 }
 
@@ -71,7 +71,7 @@ fn a_replica_that_was_cut_off_reads_a_quorum_before_a_put() {
 
 /// A put with `w=1` succeeds on a replica that reaches no other, although the read before it fails.
 #[test]
-fn a_put_goes_on_if_its_read_fails() {
+fn a_put_proceeds_if_its_pre_read_fails() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(0, put("k", "one").with(w(3)));
     c.disconnect(0);
@@ -142,8 +142,8 @@ fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
     let mut c = Cluster::of(3);
     c.set_clocks(0);
     let seen = c.call(0, put("k", "old")).context();
-    c.store(1, put("k", "theirs").keeping_all());
-    let new = lasting(put("k", "mine"), ExpirySpec::MsIfNew(60_000)).having_seen(&seen);
+    c.store(1, put("k", "theirs").with_empty_context());
+    let new = with_expiry(put("k", "mine"), ExpirySpec::MsIfNew(60_000)).with_context(&seen);
     c.store(2, new);
     assert_eq!(c.read_all("k"), ["mine", "theirs"]);
 }

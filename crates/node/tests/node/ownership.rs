@@ -37,7 +37,7 @@ fn number(c: &Cluster, caller: Caller) -> i64 {
 }
 
 #[test]
-fn the_first_replica_neither_asks_nor_reads_once_it_has_ownership() {
+fn an_established_owner_sends_no_ownership_requests_or_reads() {
     let (mut c, [first, ..]) = counting();
     c.submit(first, run("n", "INCR"));
 
@@ -45,7 +45,7 @@ fn the_first_replica_neither_asks_nor_reads_once_it_has_ownership() {
 }
 
 #[test]
-fn replicas_that_all_coordinate_return_each_number_once() {
+fn increments_through_all_replicas_return_unique_values() {
     for newest_first in [false, true] {
         let (mut c, replicas) = counting();
         let mut callers = Vec::new();
@@ -62,7 +62,7 @@ fn replicas_that_all_coordinate_return_each_number_once() {
         c.run_for(SECOND);
         let mut numbers: Vec<i64> = callers.iter().map(|caller| number(&c, *caller)).collect();
         numbers.sort_unstable();
-        assert_eq!(numbers, Vec::from_iter(2..=13));
+        assert_eq!(numbers, (2..=13).collect::<Vec<_>>());
     }
 }
 
@@ -118,7 +118,7 @@ fn a_replica_waits_for_its_connection_to_the_one_that_has_ownership() {
 }
 
 #[test]
-fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
+fn a_lost_ownership_request_is_retried_and_a_down_replica_is_skipped() {
     let (mut c, [first, second, third]) = counting();
     let caller = submit_as_first(&mut c, second, run("n", "INCR"));
     c.lose(second, first);
@@ -131,7 +131,7 @@ fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
 }
 
 #[test]
-fn a_write_that_waits_for_ownership_in_vain_stores_nothing() {
+fn a_write_that_times_out_waiting_for_ownership_stores_nothing() {
     let (mut c, [_, second, _]) = counting();
     let header = Header {
         forwarded: true,
@@ -178,7 +178,7 @@ fn reject_as_unreadable(c: &mut Cluster) {
 }
 
 #[test]
-fn a_rejection_is_no_permission() {
+fn a_rejection_does_not_grant_ownership() {
     let (mut c, [_, second, _]) = counting();
     let caller = submit_as_first(&mut c, second, run("n", "INCR"));
     assert_eq!(c.wire.len(), 2);
@@ -189,7 +189,7 @@ fn a_rejection_is_no_permission() {
 }
 
 #[test]
-fn a_rejection_confirms_no_stop() {
+fn a_rejection_does_not_acknowledge_a_shutdown() {
     let (mut c, [_, second, _]) = counting();
     c.input(second, Input::Drain);
     assert_eq!(c.wire.len(), 2);
@@ -251,14 +251,14 @@ fn a_replica_that_never_grants_its_permission_stops_no_writes() {
 #[test]
 fn a_replica_with_a_full_disk_does_not_take_ownership_only_to_reject() {
     let (mut c, [_, second, _]) = counting();
-    c.free_bytes(second, 0);
+    c.set_free_bytes(second, 0);
     let caller = submit_as_first(&mut c, second, run("n", "INCR"));
     assert_matches!(c.rejection(caller), Rejection::DiskFull { .. });
     assert!(!c.wire.iter().any(is_ownership_request));
 }
 
 #[test]
-fn a_connection_to_a_node_that_is_no_replica_does_not_concern_ownership() {
+fn a_connection_to_a_non_replica_does_not_affect_ownership() {
     let mut c = Cluster::for_redis(&["here"; 4]);
     let replicas = c.replicas("n");
     let other = (0..4).find(|at| !replicas.contains(at)).unwrap();
@@ -274,7 +274,7 @@ fn a_connection_to_a_node_that_is_no_replica_does_not_concern_ownership() {
 
 /// One primary is down. The other one is connected, but its disk hangs or has failed.
 #[test]
-fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
+fn a_fallback_replaces_an_unhealthy_primary_for_an_exclusive_write() {
     for has_failed in [false, true] {
         let mut c = Cluster::for_redis(&["here"; 4]);
         let [first, sick, down] = c.primaries("n");

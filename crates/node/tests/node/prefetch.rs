@@ -41,17 +41,18 @@ fn with_a_cold_key(limits: Limits) -> Cluster {
 fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
     let mut c = with_a_cold_key(no_maintenance());
     c.hanging.extend([0, 1, 2]);
-    let (cold, hot) = (c.submit(0, get("cold")), c.submit(0, get("hot")));
+    let cold = c.submit(0, get("cold"));
+    let hot = c.submit(0, get("hot"));
     assert_eq!(c.wire.len(), 2, "both gets ask another replica at once");
     c.settle();
     assert_eq!(
-        (c.response_to(cold), c.shown(hot)),
+        (c.response_to(cold), c.returned_values(hot)),
         (None, vec!["old".to_owned()])
     );
     c.hanging.clear();
     c.settle();
     assert_eq!(
-        (c.shown(cold), c.cold_reads_max),
+        (c.returned_values(cold), c.cold_reads_max),
         (vec!["old".to_owned()], 0)
     );
 }
@@ -93,7 +94,7 @@ fn a_parked_get_keeps_the_memory_limit_of_its_frontend() {
     let (c, caller) = submit(0, true);
     assert_eq!(c.rejection(caller), Rejection::Overloaded);
     for (c, caller) in [submit(1_000, true), submit(0, false)] {
-        assert_eq!(c.shown(caller), ["old"]);
+        assert_eq!(c.returned_values(caller), ["old"]);
     }
 }
 
@@ -108,7 +109,7 @@ fn requests_for_one_key_keep_their_order() {
     let read = c.submit(0, get("cold").with(r(1)));
     assert!(c.wire.is_empty() && c.response_to(read).is_none());
     c.settle();
-    assert_eq!(c.shown(read), ["second"]);
+    assert_eq!(c.returned_values(read), ["second"]);
     c.assert_live(0..3, "cold", &["second"]);
 }
 
@@ -168,7 +169,7 @@ fn a_replica_that_has_dropped_a_parked_merge_reads_before_it_overwrites() {
     c.hanging.clear();
     c.settle();
     assert_eq!(
-        (c.counted(2, "ParkedRejected"), c.live(2, "cold")),
+        (c.event_count(2, "ParkedRejected"), c.live(2, "cold")),
         (1, vec!["old".to_owned()])
     );
     c.store(2, put("cold", "new").with(w(3)));
@@ -186,7 +187,7 @@ fn a_parked_merge_is_checked_against_the_layout_when_it_continues() {
     c.settle();
     c.hanging.clear();
     c.settle();
-    assert!(c.has_nothing(2, "k"));
+    assert!(c.has_no_record(2, "k"));
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn a_node_whose_reads_hang_is_avoided_and_comes_back() {
     assert_eq!(c.redis(third, "n", "INCR"), Reply::Int(7));
     assert_eq!(
         (
-            c.counted(first, "OwnershipAcquired"),
+            c.event_count(first, "OwnershipAcquired"),
             c.nodes[first].ready()
         ),
         (1, Ok(()))
@@ -312,7 +313,7 @@ fn copies_and_exchanges_prefetch_their_rows() {
     filled.c.make_cold();
     filled.run_until(|c| {
         c.make_cold();
-        c.counted(2, "Recovered") == 8
+        c.event_count(2, "Recovered") == 8
     });
     filled.assert_equal();
     assert_prefetched(&filled.c);
@@ -332,7 +333,7 @@ fn the_scrub_and_garbage_collection_prefetch_their_rows() {
     filled.c.make_cold();
     filled.run_until(|c| {
         c.make_cold();
-        c.counted(1, "VnodeScrubbed") > 16 && c.disks[0].keys(Family::Tombstones).is_empty()
+        c.event_count(1, "VnodeScrubbed") > 16 && c.disks[0].keys(Family::Tombstones).is_empty()
     });
     assert_prefetched(&filled.c);
 }
@@ -390,7 +391,7 @@ fn handoff_and_expiry_prefetch_their_rows() {
     c.disconnect(3);
     c.make_cold();
     for i in 0..KEYS / 4 {
-        c.store(0, lasting_ttl(put(&format!("key-{i}"), &value)));
+        c.store(0, with_test_ttl(put(&format!("key-{i}"), &value)));
     }
     assert!((0..3).map(|at| c.hints(at)).sum::<u64>() > 50);
     c.make_cold();

@@ -68,7 +68,7 @@ fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
     for i in 0..OTHER_KEYS {
         c.store(
             0,
-            lasting_ttl(put(&format!("key-{i}"), "v")).in_bucket("other"),
+            with_test_ttl(put(&format!("key-{i}"), "v")).in_bucket("other"),
         );
     }
     fill(&mut c, KEYS);
@@ -171,7 +171,7 @@ fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
 
 #[test]
 #[ignore = "slow"]
-fn eight_times_the_keys_need_hardly_more_deletes() {
+fn the_number_of_deletes_barely_grows_with_the_key_count() {
     for request in [drop_bucket(), without_node_2()] {
         let [few, many] = [1_200, 9_600].map(|count| {
             let mut c = Cluster::at_rest_with_spares(3, 1, no_maintenance());

@@ -37,7 +37,7 @@ fn read_without_n1(c: &mut Cluster) -> bool {
         c.pass(5 * MS);
         c.settle();
     }
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     waits
 }
 
@@ -52,11 +52,11 @@ fn a_slow_replica_is_hedged() {
     assert_eq!(asked_by_n0(&c), [1, 2]);
     assert_eq!(c.total("HedgeSent"), 1);
     c.round_trip(0, 2);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert_eq!(c.total("HedgeWon"), 1);
     // The response of the slow replica arrives late and is ignored.
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     c.pass(SECOND);
     assert_eq!(c.total("ReadEscalated"), 0);
     assert!(c.nodes.iter().all(|node| node.inspect().is_idle()));
@@ -69,7 +69,7 @@ fn the_slow_replica_may_still_respond_before_the_hedge() {
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
     c.round_trip(0, 1);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert_eq!(c.total("HedgeSent"), 1);
     assert_eq!(c.total("HedgeWon"), 0);
     c.settle();
@@ -157,7 +157,7 @@ fn a_hedge_percentage_of_zero_disables_hedging() {
     assert_eq!(asked_by_n0(&c), [1, 2]);
     assert_eq!(c.total("HedgeSent"), 0);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 #[test]
@@ -179,7 +179,11 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
         let read = c.submit(0, get("k"));
         assert!(asked_by_n0(&c).contains(&2));
         c.round_trip(0, 2);
-        assert_eq!(c.shown(read), ["v"], "it does not wait for the probe");
+        assert_eq!(
+            c.returned_values(read),
+            ["v"],
+            "it does not wait for the probe"
+        );
         reads += 1;
     }
     assert!(reads <= 32, "{reads}");
@@ -189,7 +193,7 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
     let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert_eq!(c.total("HedgeSent"), 1);
 }
 
@@ -201,7 +205,7 @@ fn a_node_that_reports_a_failed_disk_is_avoided_at_once() {
     let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 #[test]
@@ -214,7 +218,7 @@ fn a_node_that_does_not_respond_to_writes_is_not_read_first() {
     let read = c.submit(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 #[test]
@@ -364,9 +368,12 @@ fn the_read_of_a_conditional_write_is_hedged_for_the_record() {
     let mut c = stocked(Limits::default());
     let write = c.submit(0, put("k", "w").on_condition(Condition::Present));
     c.pass(5 * MS);
-    let asked = c.log.lines().rfind(|line| line.contains("n0 -> n2: #"));
-    let asked = asked.expect("n2 is asked");
-    assert!(asked.ends_with("your record?"), "{asked}");
+    let hedge = c
+        .log
+        .lines()
+        .rfind(|line| line.contains("n0 -> n2: #"))
+        .expect("n2 is asked");
+    assert!(hedge.ends_with("your record?"), "{hedge}");
     c.round_trip(0, 2);
     assert_eq!(c.total("HedgeWon"), 1);
     c.settle();
@@ -376,13 +383,13 @@ fn the_read_of_a_conditional_write_is_hedged_for_the_record() {
 #[test]
 fn a_hedge_with_a_different_digest_is_read_and_merged() {
     let mut c = stocked(Limits::default());
-    let newer = record_with(&[(foreign(1), "newer")], &[]);
+    let newer = record_with(&[(foreign_dot(1), "newer")], &[]);
     c.store_record(2, "k", &newer);
     let read = c.submit(0, get("k"));
     c.pass(5 * MS);
     c.lose(0, 1);
     c.settle();
-    assert_eq!(sorted(c.shown(read)), ["newer", "v"]);
+    assert_eq!(sorted(c.returned_values(read)), ["newer", "v"]);
     assert_eq!(c.total("HedgeWon"), 1);
 }
 
@@ -405,7 +412,7 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
     assert!(both.iter().all(|node| replicas.contains(node)));
     let held = c.hold(|e| e.to == first[0]);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert_eq!(c.total("HedgeWon"), 1);
     c.wire.extend(held);
     c.settle();
@@ -422,7 +429,7 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
     assert_eq!(c.response_to(read), None);
     c.down(3, first);
     c.settle();
-    assert_eq!(c.shown(read), ["v"], "the third has it then");
+    assert_eq!(c.returned_values(read), ["v"], "the third has it then");
     c.up(3, first);
     c.up(3, second);
 
@@ -466,7 +473,7 @@ fn read_at_n3(c: &mut Cluster, key: &str, times: usize) -> Vec<usize> {
             passed[node] += 1;
         }
         c.settle();
-        assert_eq!(c.shown(read), ["v"]);
+        assert_eq!(c.returned_values(read), ["v"]);
     }
     passed
 }
@@ -490,7 +497,7 @@ fn a_coordinator_that_was_slow_once_is_tried_again() {
     let held = c.hold(|e| e.to == slow);
     c.pass(5 * MS);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     c.pass(900 * MS);
     c.wire.extend(held);
     c.settle();
@@ -548,13 +555,13 @@ fn a_failed_hedge_does_not_fail_the_read() {
     assert_eq!(c.response_to(read), None, "the first has it still");
     c.wire.extend(held);
     c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 #[test]
 fn the_hedge_timer_restarts_for_a_record_after_its_digest() {
     let mut c = stocked(Limits::default());
-    c.store_record(1, "k", &record_with(&[(foreign(1), "newer")], &[]));
+    c.store_record(1, "k", &record_with(&[(foreign_dot(1), "newer")], &[]));
     let read = c.submit(0, get("k"));
     c.pass(4 * MS);
     c.round_trip(0, 1);
@@ -564,7 +571,7 @@ fn the_hedge_timer_restarts_for_a_record_after_its_digest() {
     c.pass(MS);
     assert_eq!(c.total("HedgeSent"), 1);
     c.settle();
-    assert_eq!(c.shown(read).len(), 2);
+    assert_eq!(c.returned_values(read).len(), 2);
 }
 
 // ---- Repairs ----
@@ -575,7 +582,7 @@ fn stale_n1(limits: Limits, keys: &[&str]) -> Cluster {
     for (counter, key) in (1..).zip(keys) {
         // Every key has its own dot. Otherwise a replica would reject the second key's value as an
         // old copy.
-        let record = record_with(&[(foreign(counter), "v")], &[]);
+        let record = record_with(&[(foreign_dot(counter), "v")], &[]);
         c.store_record(0, key, &record);
         c.store_record(2, key, &record);
     }
@@ -594,7 +601,7 @@ fn read_and_find_stale(c: &mut Cluster, key: &str) -> Vec<String> {
         c.deliver_nth(at);
         c.deliver(1, 0);
     }
-    c.shown(read)
+    c.returned_values(read)
 }
 
 fn repairs(c: &Cluster) -> usize {
@@ -644,7 +651,7 @@ fn repairs_to_a_lost_node_do_not_count_for_the_limit() {
 }
 
 #[test]
-fn repairs_keep_to_their_byte_rate() {
+fn read_repairs_respect_their_rate_limit() {
     let limits = Limits {
         background_bytes_per_second: 100,
         ..Limits::default()

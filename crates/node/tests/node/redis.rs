@@ -8,7 +8,7 @@ use quorate_protocol::{Condition, Get, KeyResponse, Options, Rejection, Request,
 use crate::harness::*;
 
 #[test]
-fn each_number_is_returned_once() {
+fn concurrent_increments_return_unique_values() {
     let mut c = Cluster::for_redis(&["here"; 4]);
     for number in 1..=8 {
         let at = number as usize % 4;
@@ -19,7 +19,7 @@ fn each_number_is_returned_once() {
 /// The clock of the second replica is ten minutes ahead. It forwards the read of a script to the
 /// first replica, which also makes the write. So both agree that the value has not expired.
 #[test]
-fn a_script_reads_where_it_writes() {
+fn a_script_reads_from_the_write_owner() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let [first, second, _] = c.primaries("limit");
     c.redis(first, "limit", "INCR");
@@ -33,7 +33,7 @@ fn a_script_reads_where_it_writes() {
     };
     let read = c.call(second, get("limit").with(before_write)).crdt();
     assert!(read.expires_ms > read.read_ms, "{read:?}");
-    let write = run("limit", "INCR").having_seen(&read.context);
+    let write = run("limit", "INCR").with_context(&read.context);
     let response = c.call(second, write.on_condition(Condition::Unchanged));
     assert_matches!(response, Response::Keys(_));
 }
@@ -41,7 +41,7 @@ fn a_script_reads_where_it_writes() {
 /// A node does not know whether its clock is right before it has heard of others. Its clients can
 /// write anyway.
 #[test]
-fn a_first_replica_with_a_wrong_clock_passes_writes_on() {
+fn a_first_replica_with_a_wrong_clock_forwards_writes() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let replicas = c.replicas("n");
     c.set_clock(replicas[0], 365 * 24 * 60 * 60 * 1_000);
@@ -56,7 +56,8 @@ fn a_first_replica_with_a_wrong_clock_passes_writes_on() {
 fn deletes_over_http_go_to_the_first_replica() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let replicas = c.replicas("session");
-    let (first, third) = (replicas[0], replicas[2]);
+    let first = replicas[0];
+    let third = replicas[2];
     c.redis(first, "session", "SET ada");
     let caller = c.submit(third, delete("session"));
     // Only the request is on its way.
@@ -96,7 +97,7 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
 /// Two fallbacks keep hints of a hash, and are cut off while the primaries delete it. Like a region
 /// that is cut off, they add to the deleted hash. A strict write is rejected instead.
 #[test]
-fn what_fallbacks_add_to_a_deleted_hash_stays_deleted() {
+fn fields_that_fallbacks_add_to_a_deleted_hash_stay_deleted() {
     let mut c = Cluster::for_redis(&["here"; 5]);
     let primaries = c.replicas("session");
     let fallbacks = sorted(c.fallbacks("session"));
@@ -120,7 +121,7 @@ fn what_fallbacks_add_to_a_deleted_hash_stays_deleted() {
 }
 
 #[test]
-fn regions_that_are_cut_off_count_alone_and_then_together() {
+fn partitioned_regions_increment_independently_and_then_converge() {
     let mut c = Cluster::for_redis(&["eu", "us"]);
     assert_eq!(c.redis(0, "n", "INCR"), Reply::Int(1));
     c.unlink(0, 1);
@@ -200,11 +201,11 @@ fn replies_that_wait_for_a_quorum_count_as_memory_of_their_request() {
 
 /// A script has seen the replies. A thousand copies of a large value once filled a node's memory.
 #[test]
-fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
+fn the_commands_of_a_script_run_atomically_and_have_one_reply() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "k", &format!("SET {}", "x".repeat(100_000)));
     let mut script = |lines: &[&str]| {
-        let write = run_all("k", lines).having_seen(&c.call(0, get("k")).crdt().context);
+        let write = run_all("k", lines).with_context(&c.call(0, get("k")).crdt().context);
         c.call(0, write.on_condition(Condition::Unchanged))
     };
     assert_eq!(script(&["GETEX PERSIST"; 1_000]), replies(&[Reply::ok()]));
@@ -230,8 +231,10 @@ fn other_clients_wait_between_the_read_and_the_write_of_a_reservation() {
     assert_eq!(c.redis(1, "other", "INCR"), Reply::Int(1));
     assert_matches!(c.call(1, get("n")), Response::Keys(_));
 
-    let write = run("n", "INCRBY 10").having_seen(&read.context);
-    let write = write.on_condition(Condition::Unchanged).with(reserving(7));
+    let write = run("n", "INCRBY 10")
+        .with_context(&read.context)
+        .on_condition(Condition::Unchanged)
+        .with(reserving(7));
     assert_eq!(c.call(0, write), replies(&[Reply::ok()]));
     assert_eq!(c.response_to(increment), Some(&replies(&[Reply::Int(12)])));
     assert_matches!(c.response(next_reservation), Response::Keys(_));
@@ -271,15 +274,17 @@ fn a_draining_node_grants_no_further_reservation() {
 }
 
 #[test]
-fn a_reservation_ends_by_itself_and_the_condition_is_still_checked() {
+fn a_reservation_times_out_and_the_condition_is_still_checked() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
     let read = c.call(0, get("n").with(reserving(7))).crdt();
     let increment = c.submit(1, run("n", "INCR"));
     c.run_for(300 * MS);
     assert_eq!(c.response_to(increment), Some(&replies(&[Reply::Int(2)])));
-    let write = run("n", "INCR").having_seen(&read.context);
-    let write = write.on_condition(Condition::Unchanged).with(reserving(7));
+    let write = run("n", "INCR")
+        .with_context(&read.context)
+        .on_condition(Condition::Unchanged)
+        .with(reserving(7));
     assert_matches!(c.rejected(0, write), Rejection::ConditionFailed(_));
 }
 
@@ -317,5 +322,5 @@ fn deletes_of_absent_keys_take_no_room_on_a_full_disk() {
     c.report(0, host_stats);
     assert_eq!(c.redis(0, "present", "DEL"), Reply::Int(1));
     assert_eq!(c.redis(0, "absent", "DEL"), Reply::Int(0));
-    assert!(c.has_nothing(0, "absent"));
+    assert!(c.has_no_record(0, "absent"));
 }

@@ -23,7 +23,7 @@ fn no_hint_of_a_restricted_bucket_leaves_its_regions() {
     let restricted = properties(|p| p.regions = Some(vec!["eu".to_owned()]));
     let create = bucket(BUCKET, BucketAction::Create(restricted));
     let create = c.submit(0, create);
-    c.run_a_while();
+    c.run_for_handoff();
     let created = c.response(create);
     assert_matches!(created, Response::Bucket(_));
     let rows = |c: &Cluster, at| c.rows(at, Family::Records) + c.rows(at, Family::Hints);
@@ -75,7 +75,7 @@ fn a_restarted_node_in_a_disconnected_region_serves_requests() {
         c.link(0, other);
     }
     let why = c.nodes[0].ready().expect_err("it has heard no node yet");
-    assert_says(&why, "state is verifying");
+    assert_contains(&why, "state is verifying");
     c.run_for(2 * SECOND);
     assert_eq!(c.nodes[0].ready(), Ok(()));
     assert_eq!(c.read(0, get(KEY)), ["v"]);
@@ -169,7 +169,7 @@ fn an_unknown_outcome_names_the_region_that_did_not_respond() {
         c.lose(3, us);
     }
     c.settle();
-    c.run_a_while();
+    c.run_for_handoff();
     let timeout = c.timeout(write);
     assert!(timeout.timed_out && timeout.may_have_written, "{timeout:?}");
     assert_eq!((timeout.needed, timeout.responded), (2, 1));

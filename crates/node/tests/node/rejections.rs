@@ -15,7 +15,7 @@ fn assert_malformed(replies: &[ReplicaReply]) {
 fn requests_with_another_layout_version_are_rejected() {
     let mut c = Cluster::of(3);
     let version = c.layout.version();
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     // A writer with an older layout may miss replicas of the new one, so its write is rejected. A
     // writer with a newer layout may write. Reads with any other layout version are rejected.
     let of_version = |mut message, wrong| {
@@ -70,7 +70,7 @@ fn a_forwarded_request_is_not_forwarded_again() {
 fn a_node_stores_nothing_for_partitions_that_it_does_not_own() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     let beyond = c.merge_as(2, &key, &record, |merge| merge.vnode.partition.0 = u16::MAX);
     let messages = [
         c.merge(1, &key, &record),
@@ -134,17 +134,17 @@ fn a_context_of_another_key_or_bucket_or_cluster_is_rejected() {
     let mut altered = context.to_vec();
     altered[8] ^= 1;
     for request in [
-        put("l", "w").having_seen(&context),
-        delete("l").having_seen(&context),
-        put("k", "w").having_seen(&context).in_bucket("c"),
-        put("k", "w").having_seen(&Bytes::from(altered)),
-        put("k", "w").having_seen(&context.slice(..context.len() - 1)),
+        put("l", "w").with_context(&context),
+        delete("l").with_context(&context),
+        put("k", "w").with_context(&context).in_bucket("c"),
+        put("k", "w").with_context(&Bytes::from(altered)),
+        put("k", "w").with_context(&context.slice(..context.len() - 1)),
     ] {
         let sent = c.wire.len();
         assert_matches!(c.rejected_immediately(0, request), Rejection::BadContext(_));
         assert_eq!(c.wire.len(), sent);
     }
-    c.store(2, put("k", "w").having_seen(&context));
+    c.store(2, put("k", "w").with_context(&context));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn impossible_requests_are_rejected_before_anything_is_sent() {
     let mut c = Cluster::limited(3, |l| l.value_bytes_max = 10);
     let pr = Options::default().pr(4);
     let dw = Options::default().dw(4);
-    for (request, why) in [
+    for (request, reason) in [
         (put("k", "v").with(w(4)), "w=4"),
         (put("k", "v").with(w(0)), "w=0"),
         (get("k").with(r(4)), "r=4"),
@@ -164,7 +164,7 @@ fn impossible_requests_are_rejected_before_anything_is_sent() {
         (get(&"k".repeat(1025)), "1025 bytes"),
         (put("k", "eleven byte"), "11 bytes"),
     ] {
-        assert_says(&c.rejected_immediately(0, request), why);
+        assert_contains(&c.rejected_immediately(0, request), reason);
     }
     let long = c.submit_within(0, 301_000, get("k"));
     assert_matches!(c.rejection(long), Rejection::Malformed(_));

@@ -28,7 +28,7 @@ fn settle(c: &mut Cluster) -> Vec<Envelope> {
 
 /// The number of copies on their way from the coordinator to a replica.
 fn sent_directly(c: &Cluster, to: usize) -> usize {
-    c.in_flight(|e| e.goes(0, to) && is_merge(e))
+    c.in_flight(|e| e.has_endpoints(0, to) && is_merge(e))
 }
 
 fn all_have(c: &Cluster) -> bool {
@@ -167,7 +167,7 @@ fn the_relay_reports_replicas_that_it_cannot_reach() {
 #[test]
 fn a_relayed_merge_is_served_to_its_coordinator() {
     let mut c = Cluster::in_regions(&REGIONS);
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     let mut message = c.merge_as(7, KEY, &record, |merge| {
         merge.route.coordinator = Some(NodeId(0));
         merge.route.quiet = true;
@@ -197,7 +197,7 @@ fn an_exchange_delivers_a_write_that_a_lost_relay_dropped() {
     c.settle();
     c.pass(SECOND);
     c.settle();
-    let caller = c.submit(0, put(KEY, "v").keeping_all());
+    let caller = c.submit(0, put(KEY, "v").with_empty_context());
     let is_copy = |e: &Envelope| is_merge(e) && REGIONS[e.to] == "us";
     let relay = c.wire.iter().find(|e| is_copy(e)).expect("it was sent").to;
     c.wire.retain(|e| !is_copy(e));

@@ -31,8 +31,8 @@ fn pass_with_skew(c: &mut Cluster, time: Duration) {
 #[test]
 #[ignore = "slow"]
 fn a_record_does_not_grow_with_each_value_that_expires() {
-    let add = lasting(elements(&["a"], &[]), ExpirySpec::Ms(1_000));
-    let count = lasting(increment(1), ExpirySpec::MsIfNew(1_000));
+    let add = with_expiry(elements(&["a"], &[]), ExpirySpec::Ms(1_000));
+    let count = with_expiry(increment(1), ExpirySpec::MsIfNew(1_000));
     for (kind, write) in [(BucketKind::Counter, count), (BucketKind::Set, add)] {
         for nodes in [3, 2] {
             let mut c = Cluster::expiring(3, kind);
@@ -68,7 +68,7 @@ fn expired_elements_make_room_for_others() {
             add,
             remove: vec![],
         });
-        c.quietly(|c| c.change(at, lasting(add, ExpirySpec::MsIfNew(1_000)).with(w(3))));
+        c.quietly(|c| c.change(at, with_expiry(add, ExpirySpec::MsIfNew(1_000)).with(w(3))));
         (0..3).for_each(|at| assert!(c.record(at, KEY).live().len() <= 10_003));
     };
     for at in [0, 1, 2, 0, 1] {
@@ -88,12 +88,12 @@ fn expired_elements_make_room_for_others() {
 fn an_extension_survives_one_newer_value_and_not_two() {
     for (newer, expected) in [(1, set(&["0", "first"])), (2, set(&["1"]))] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
-        c.change(0, lasting_ttl(elements(&["first"], &[])).with(w(3)));
+        c.change(0, with_test_ttl(elements(&["first"], &[])).with(w(3)));
         c.disconnect(2);
-        c.change(2, touch(5 * HOUR).with(alone()));
+        c.change(2, touch(5 * HOUR).with(single_replica()));
         for i in 0..newer {
             c.advance_clocks(TTL);
-            c.change(i % 2, lasting_ttl(elements(&[&i.to_string()], &[])));
+            c.change(i % 2, with_test_ttl(elements(&[&i.to_string()], &[])));
         }
         c.reconnect(2);
         c.run_for(5 * SECOND);
@@ -107,18 +107,21 @@ fn an_extension_survives_one_newer_value_and_not_two() {
 /// Two regions begin a value at the same time, and both parts are extended while n2 is cut off.
 /// Both parts belong to the last value.
 #[test]
-fn all_parts_of_the_last_value_stay() {
+fn all_parts_of_the_latest_value_are_retained() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
-    c.change(2, lasting_ttl(elements(&["a"], &[])).with(alone()));
+    c.change(
+        2,
+        with_test_ttl(elements(&["a"], &[])).with(single_replica()),
+    );
     c.advance_clocks(TTL / 2);
-    c.change(0, lasting_ttl(elements(&["b"], &[])));
+    c.change(0, with_test_ttl(elements(&["b"], &[])));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     c.disconnect(2);
-    c.change(2, touch(5 * HOUR).with(alone()));
+    c.change(2, touch(5 * HOUR).with(single_replica()));
     c.advance_clocks(2 * TTL);
-    c.change(0, lasting_ttl(elements(&["c"], &[])));
+    c.change(0, with_test_ttl(elements(&["c"], &[])));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(c.value(0), set(&["a", "b", "c"]));
@@ -129,7 +132,7 @@ fn all_parts_of_the_last_value_stay() {
 #[test]
 fn a_node_whose_clock_is_behind_continues_the_present_value() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
-    let count = |by| lasting(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(3));
+    let count = |by| with_expiry(increment(by), ExpirySpec::MsIfNew(ms(TTL))).with(w(3));
     c.change(0, count(1));
     for by in [10, 100] {
         c.advance_clocks(TTL);
@@ -147,19 +150,20 @@ fn a_node_whose_clock_is_behind_continues_the_present_value() {
 #[test]
 fn a_late_element_of_a_shortened_value_does_not_return() {
     let mut c = Cluster::expiring(4, BucketKind::Set);
-    let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
+    let p = c.replicas(KEY);
+    let fallback = c.fallbacks(KEY)[0];
     c.disconnect(p[2]);
-    let long = lasting(elements(&["a"], &[]), ExpirySpec::Ms(ms(5 * HOUR)));
+    let long = with_expiry(elements(&["a"], &[]), ExpirySpec::Ms(ms(5 * HOUR)));
     c.change(p[0], long.with(w(3)));
     c.disconnect(fallback);
-    let options = alone().sloppy(true);
+    let options = single_replica().sloppy(true);
     c.change(fallback, elements(&["late"], &[]).with(options));
     c.reconnect(p[2]);
     c.change(p[0], expire(ExpirySpec::Ms(1_000)));
     for life in [SECOND, SECOND, SECOND, TTL] {
         c.advance_clocks(3 * SECOND / 2);
         let lifetime = ExpirySpec::Ms(ms(life));
-        c.change(p[0], lasting(elements(&["b"], &[]), lifetime));
+        c.change(p[0], with_expiry(elements(&["b"], &[]), lifetime));
     }
     assert!(c.record(p[0], KEY).live().len() <= 5);
     c.reconnect(fallback);
@@ -177,7 +181,7 @@ fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
     for _ in 0..200 {
         c.quietly(|c| {
             let long = ExpirySpec::Ms(ms(5 * HOUR));
-            c.change(0, lasting(elements(&["a"], &[]), long));
+            c.change(0, with_expiry(elements(&["a"], &[]), long));
             c.change(1, elements(&[], &["a"]));
         });
         c.advance_clocks(SECOND);
@@ -197,11 +201,11 @@ fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
             BucketKind::Set => elements(&["a"], &[]),
             _ => increment(1),
         };
-        let options = alone().sloppy(true);
+        let options = single_replica().sloppy(true);
         for i in 0..100 {
             let write = match i % 3 {
                 0 => write.clone(),
-                _ => lasting_ttl(write.clone()),
+                _ => with_test_ttl(write.clone()),
             };
             c.quietly(|c| c.change(fallback, write.with(options)));
             c.advance_clocks(SECOND);
@@ -214,11 +218,11 @@ fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
 /// The expiry time passes before the other replicas have acknowledged the increment. In the second
 /// case, it has even passed before this node has made the increment, because it had to read first.
 #[test]
-fn an_increment_that_is_under_way_at_the_expiry_returns_the_count() {
+fn an_increment_in_flight_at_expiry_returns_the_count() {
     let by = 1;
     for operation in [Operation::Increment(by), bounded(by)] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
-        let count = lasting(change(&operation), ExpirySpec::MsIfNew(1_000));
+        let count = with_expiry(change(&operation), ExpirySpec::MsIfNew(1_000));
         let with_body = w(3).return_body();
         let at = c.replicas(KEY)[0];
         let caller = c.submit(at, count.with(with_body));

@@ -16,7 +16,7 @@ fn stocked() -> Cluster {
 }
 
 #[test]
-fn a_put_needs_as_many_replicas_as_it_asks_for() {
+fn a_put_waits_for_its_requested_write_quorum() {
     let mut c = Cluster::of(3);
     c.down(0, 2);
     c.store(0, put(KEY, "one litre").with(w(2)));
@@ -41,7 +41,7 @@ fn a_put_that_has_lost_a_replica_ends_at_once() {
 }
 
 #[test]
-fn a_client_without_a_reachable_quorum_may_ask_for_less() {
+fn a_client_can_lower_its_quorum_if_too_few_replicas_are_reachable() {
     let mut c = stocked();
     c.down(0, 1);
     c.down(0, 2);
@@ -50,7 +50,7 @@ fn a_client_without_a_reachable_quorum_may_ask_for_less() {
         assert_unavailable(&rejected, 2, 1);
     }
     let one = c.submit(0, get(KEY).with(r(1)));
-    assert_eq!(c.shown(one), ["one litre"]);
+    assert_eq!(c.returned_values(one), ["one litre"]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_read_asks_another_replica_if_one_is_slow() {
     c.wire.clear();
     c.pass(100 * MS);
     c.settle();
-    assert_eq!(c.shown(read), ["one litre"]);
+    assert_eq!(c.returned_values(read), ["one litre"]);
     // The next read asks the slow one last.
     c.submit(0, get(KEY));
     let next = c.recipients(|_| true);
@@ -112,12 +112,12 @@ fn a_durable_put_waits_for_syncs() {
 fn a_put_that_would_leave_too_many_siblings_is_rejected() {
     let mut c = Cluster::limited(3, |l| l.max_siblings = 2);
     for value in ["one", "two"] {
-        c.store(0, put(KEY, value).keeping_all());
+        c.store(0, put(KEY, value).with_empty_context());
     }
-    let rejected = c.rejected_immediately(0, put(KEY, "three").keeping_all());
+    let rejected = c.rejected_immediately(0, put(KEY, "three").with_empty_context());
     assert_matches!(rejected, Rejection::TooManySiblings { count: 3, limit: 2 });
     let both = c.call(0, get(KEY)).context();
-    c.store(0, put(KEY, "all of it").having_seen(&both));
+    c.store(0, put(KEY, "all of it").with_context(&both));
     assert_eq!(c.live(1, KEY), ["all of it"]);
 }
 
@@ -125,8 +125,8 @@ fn a_put_that_would_leave_too_many_siblings_is_rejected() {
 fn a_delete_with_a_context_keeps_what_its_client_has_not_seen() {
     let mut c = stocked();
     let seen = c.call(0, get(KEY)).context();
-    c.store(2, put(KEY, "unseen").keeping_all().with(w(3)));
-    c.change(1, delete(KEY).having_seen(&seen));
+    c.store(2, put(KEY, "unseen").with_empty_context().with(w(3)));
+    c.change(1, delete(KEY).with_context(&seen));
     c.assert_live(0..3, KEY, &["unseen"]);
 }
 
@@ -197,7 +197,7 @@ fn a_read_waits_a_moment_for_lost_replicas() {
     c.pass(50 * MS);
     c.up(0, 2);
     c.settle();
-    assert_eq!(c.shown(read), ["one litre"]);
+    assert_eq!(c.returned_values(read), ["one litre"]);
 
     let alone = c.submit(0, get(KEY));
     lose(&mut c, 2);

@@ -21,12 +21,12 @@ fn restore(values: &[&str]) -> Request {
 fn a_restore_may_exceed_the_sibling_limit() {
     let mut c = Cluster::limited(3, |l| l.max_siblings = 3);
     for value in ["old-1", "old-2", "old-3"] {
-        c.store(0, put(KEY, value).keeping_all());
+        c.store(0, put(KEY, value).with_empty_context());
     }
     let seen = c.call(1, get(KEY)).context();
 
     let values = ["a", "b", "c", "d"];
-    let own = c.call(1, restore(&values).having_seen(&seen)).context();
+    let own = c.call(1, restore(&values).with_context(&seen)).context();
     assert_eq!(c.read_all(KEY), values);
     for at in 0..3 {
         assert_eq!(c.record(at, KEY), c.record(0, KEY), "on node {at}");
@@ -34,9 +34,9 @@ fn a_restore_may_exceed_the_sibling_limit() {
 
     // A put that would add another sibling is still rejected. The context of the response covers
     // all restored values.
-    let rejected = c.rejected(0, put(KEY, "e").keeping_all());
+    let rejected = c.rejected(0, put(KEY, "e").with_empty_context());
     assert_matches!(rejected, Rejection::TooManySiblings { .. });
-    c.store(2, put(KEY, "one").having_seen(&own).with(w(3)));
+    c.store(2, put(KEY, "one").with_context(&own).with(w(3)));
     assert_eq!(c.read_all(KEY), ["one"]);
 }
 
@@ -46,7 +46,7 @@ fn a_write_between_read_and_restore_becomes_a_sibling() {
     c.store(0, put(KEY, "old"));
     let seen = c.call(0, get(KEY)).context();
     c.store(2, put(KEY, "meanwhile"));
-    c.store(0, restore(&["a", "b"]).having_seen(&seen));
+    c.store(0, restore(&["a", "b"]).with_context(&seen));
     assert_eq!(c.read_all(KEY), ["a", "b", "meanwhile"]);
 }
 
@@ -60,7 +60,7 @@ fn a_primary_lost_during_a_restore_gets_all_values_later() {
     c.settle();
     assert_eq!(c.hinted(f[0], KEY).live().len(), 2);
     c.open_links(p[2]);
-    c.run_a_while();
+    c.run_for_handoff();
     assert_eq!(c.all_hints(), 0);
     assert_eq!(c.record(p[2], KEY), c.record(p[0], KEY));
     assert_eq!(c.record(p[2], KEY).live().len(), 2);
@@ -75,21 +75,20 @@ fn invalid_restores_are_rejected_and_change_nothing() {
     let mut c = Cluster::limited(3, |l| l.max_siblings = 64);
     c.set_clock(0, 0);
     c.store(0, put(KEY, "old"));
-    let ended = lasting(restore(&["a", "b"]), ExpirySpec::Until(1));
+    let ended = with_expiry(restore(&["a", "b"]), ExpirySpec::Until(1));
     for (request, is_rejected) in [
         (restore(&[]), "must be 1 to 1024"),
         (restore(&[""; PUT_VALUES_MAX + 1]), "must be 1 to 1024"),
         (ended, "already expired"),
         (
-            restore(&["a", "b"]).having_seen(&Bytes::from_static(b"no context")),
+            restore(&["a", "b"]).with_context(&Bytes::from_static(b"no context")),
             "malformed",
         ),
     ] {
-        assert_says(&c.rejected(0, request), is_rejected);
+        assert_contains(&c.rejected(0, request), is_rejected);
     }
     let large = "x".repeat(5 << 20);
-    let large = large.as_str();
-    let rejected = c.rejected(0, restore(&[large; 7]));
+    let rejected = c.rejected(0, restore(&[large.as_str(); 7]));
     assert_matches!(rejected, Rejection::SiblingsTooLarge { .. });
     assert_eq!(c.read_all(KEY), ["old"]);
 }
@@ -100,7 +99,7 @@ fn an_lww_key_accepts_only_one_restored_value() {
     let two = c.submit(0, restore(&["a", "b"]));
     let one = c.submit(0, restore(&["a"]));
     c.settle();
-    assert_says(&c.rejection(two), "lww key");
+    assert_contains(&c.rejection(two), "lww key");
     assert!(c.is_written(one));
     assert_eq!(c.read_all(KEY), ["a"]);
 }
@@ -115,7 +114,7 @@ fn oversized_writes_are_limited_by_the_record_size() {
         limits.value_bytes_max = 100;
         limits.record_bytes_max = 2_500;
     });
-    let part = put(KEY, &"x".repeat(1_000)).keeping_all();
+    let part = put(KEY, &"x".repeat(1_000)).with_empty_context();
     assert_matches!(c.rejected(0, part.clone()), Rejection::TooLarge { .. });
     c.store(0, oversized(part.clone()));
     c.close_links(2);
@@ -123,7 +122,7 @@ fn oversized_writes_are_limited_by_the_record_size() {
     c.open_links(2);
     assert_eq!(c.record(2, KEY).live().len(), 1, "node 2 lacks a part");
     for at in [2, 0] {
-        assert_says(
+        assert_contains(
             &c.rejected(at, oversized(part.clone())),
             "too large to replicate",
         );
@@ -138,6 +137,6 @@ fn batches_and_redis_commands_cannot_be_oversized() {
         run(KEY, "SETRANGE 500000000 x"),
         batch(&[put("a", "1"), put("b", "2")]),
     ] {
-        assert_says(&c.rejected(0, oversized(request)), "requires a single");
+        assert_contains(&c.rejected(0, oversized(request)), "requires a single");
     }
 }

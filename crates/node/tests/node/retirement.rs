@@ -18,7 +18,7 @@ const SPARE: usize = 6;
 fn cluster() -> Cluster {
     let mut c = Cluster::with_spares(&REGIONS, 6, no_maintenance()).comparing_tables();
     c.set_clocks(0);
-    c.rested()
+    c.warmed_up()
 }
 
 /// A request for a layout with these nodes, each in its region.
@@ -59,7 +59,12 @@ fn assert_finishes(c: &mut Cluster, nodes: &[usize], version: u64) {
 fn warnings(c: &mut Cluster) -> String {
     let status = c.call_and_wait(0, Request::Status).status();
     let overview = Overview::new(&status, c.nodes[0].described_layout(), 0);
-    Vec::from_iter(overview.warnings.iter().map(ToString::to_string)).join("\n")
+    overview
+        .warnings
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Lets time pass, and checks that the first layout stays, and that operators learn why.
@@ -79,8 +84,8 @@ fn assert_stalls(c: &mut Cluster) {
             .any(|s| s.code == WarningCode::LastRegionLeaving),
         "{stalls:?}"
     );
-    assert_says(&warnings(c), "[last_region_leaving]");
-    assert_says(&warnings(c), "no node in the regions of 'b'");
+    assert_contains(&warnings(c), "[last_region_leaving]");
+    assert_contains(&warnings(c), "no node in the regions of 'b'");
 }
 
 /// The retirement passes its check. The bucket is created and written before the vote.
@@ -120,7 +125,7 @@ fn a_retirement_stalls_for_a_bucket_that_was_created_during_its_vote() {
     assert_eq!(c.read(0, get(KEY)), ["v"]);
     assert_eq!(c.page(0, list("", 10)).keys, [KEY]);
     for at in [0, 3] {
-        assert_says(&c.rejected(at, put(KEY, "w")), "is read-only");
+        assert_contains(&c.rejected(at, put(KEY, "w")), "is read-only");
     }
     c.store(3, put(KEY, "v").in_bucket("other"));
 
@@ -131,7 +136,7 @@ fn a_retirement_stalls_for_a_bucket_that_was_created_during_its_vote() {
 #[test]
 fn a_stalled_retirement_ends_with_a_layout_that_keeps_the_region() {
     let mut c = stalled();
-    assert_says(&c.rejected(0, members(3, [0, 1], &[])), "'b'");
+    assert_contains(&c.rejected(0, members(3, [0, 1], &[])), "'b'");
     let kept = [0, 1, 2, SPARE];
     c.apply(0, members(3, kept, &[]));
     assert_finishes(&mut c, &kept, 3);
@@ -175,14 +180,14 @@ fn a_creation_after_a_retirement_is_rejected() {
     let mut c = cluster();
     c.apply(0, members(2, EU, &[]));
     for at in [1, 3] {
-        assert_says(&c.rejected(at, create_in_us()), "unknown region 'us'");
+        assert_contains(&c.rejected(at, create_in_us()), "unknown region 'us'");
     }
     assert_finishes(&mut c, &EU, 2);
 }
 
 /// The layout is chosen while the proposals of the creation are on their way.
 #[test]
-fn a_creation_that_meets_a_retirement_is_not_acknowledged() {
+fn a_creation_that_races_with_a_retirement_is_not_acknowledged() {
     let mut c = cluster();
     let creation = c.submit(1, create_in_us());
     c.run_without(100 * MS, is_proposal);
@@ -211,7 +216,7 @@ fn a_retirement_stalls_for_a_creation_that_only_one_leaving_node_knows() {
 
 /// A node outside the layout proposes the creation too late. No write can have reached the bucket.
 #[test]
-fn a_creation_that_spreads_after_the_retirement_is_named() {
+fn a_creation_that_propagates_after_the_retirement_is_reported() {
     let mut c = cluster();
     c.submit(SPARE, create_in_us());
     c.run_without(100 * MS, is_proposal);
@@ -221,7 +226,7 @@ fn a_creation_that_spreads_after_the_retirement_is_named() {
     assert_finishes(&mut c, &EU, 2);
     c.reconnect(SPARE);
     c.run_for(20 * SECOND);
-    assert_says(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
+    assert_contains(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
 }
 
 #[test]
@@ -258,10 +263,10 @@ fn all_requests_of_a_bucket_without_replicas_are_rejected() {
         for _ in 0..2 {
             for request in &requests {
                 let rejection = c.rejected(1, request.clone());
-                assert_says(&rejection, "bucket 'b' has no replicas");
+                assert_contains(&rejection, "bucket 'b' has no replicas");
                 assert!(!rejection.may_succeed_elsewhere());
             }
-            assert_says(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
+            assert_contains(&warnings(&mut c), "[bucket_without_replicas]: Bucket 'b'");
             assert_finishes(&mut c, &EU, 2);
         }
     }
@@ -296,18 +301,19 @@ fn a_bucket_without_replicas_begins_empty_when_its_region_returns() {
 #[test]
 fn only_a_restore_creates_a_bucket_with_a_missing_region() {
     let mut c = cluster();
-    let (partly, wholly) = (in_regions(&["ap", "eu"]), in_regions(&["ap"]));
+    let partly = in_regions(&["ap", "eu"]);
+    let wholly = in_regions(&["ap"]);
     for action in [BucketAction::Create, BucketAction::Set] {
         let rejection = c.rejected(0, bucket(BUCKET, action(partly.clone())));
-        assert_says(&rejection, "unknown region 'ap'");
+        assert_contains(&rejection, "unknown region 'ap'");
     }
     let rejection = c.rejected(0, bucket(BUCKET, BucketAction::Restore(wholly)));
-    assert_says(&rejection, "is restricted to ap");
+    assert_contains(&rejection, "is restricted to ap");
 
     let restored = c.manage(0, BucketAction::Restore(partly.clone()));
     assert_eq!(restored.regions, partly.regions);
     c.store(3, put(KEY, "v"));
-    assert!(US.iter().all(|at| c.has_nothing(*at, KEY)));
+    assert!(US.iter().all(|at| c.has_no_record(*at, KEY)));
 }
 
 #[test]
@@ -335,7 +341,7 @@ fn a_bucket_keeps_its_regions_while_one_of_them_retires_and_returns() {
     };
     update(&mut c);
     let more = BucketAction::Update(properties(|p| p.w = Some(Quorum::Count(5))));
-    assert_says(&c.rejected(0, bucket(BUCKET, more)), "w=5");
+    assert_contains(&c.rejected(0, bucket(BUCKET, more)), "w=5");
 
     // The region returns with fewer nodes than copies, one of which had the old value.
     let nodes = [0, 1, 2, 3, SPARE];

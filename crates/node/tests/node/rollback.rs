@@ -38,9 +38,9 @@ fn a_rolled_back_replica_serves_no_reads_until_recovered() {
     // n0 reports the lost commits. But n2 cannot recover the value from n0, which never had it.
     c.reconnect(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
-    assert!(c.has_nothing(2, KEY));
+    assert!(c.has_no_record(2, KEY));
     for at in [0, 2] {
         let read = c.submit_within(at, 1_000, get(KEY).with(r(2)));
         c.run_for(SECOND);
@@ -54,7 +54,7 @@ fn a_rolled_back_replica_serves_no_reads_until_recovered() {
     c.reconnect(1);
     c.run_for(3 * SECOND);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
-    assert_eq!(c.counted(2, "Recovered"), 8);
+    assert_eq!(c.event_count(2, "Recovered"), 8);
     assert_eq!(c.live(2, KEY), ["v"]);
     c.disconnect(1);
     assert_eq!(c.read(0, get(KEY).with(r(2))), ["v"]);
@@ -64,7 +64,7 @@ fn a_rolled_back_replica_serves_no_reads_until_recovered() {
     await_commit_reports(&mut c);
     c.reboot(2);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
 }
 
@@ -95,7 +95,7 @@ fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
         expire(ExpirySpec::Ms(ms(HOUR))).with(r(2).return_body()),
     );
     c.settle_without(is_exchange);
-    assert_eq!(c.shown(caller), ["new"]);
+    assert_eq!(c.returned_values(caller), ["new"]);
 }
 
 /// n2 was rolled back to before a write, and is not connected to any other node yet. n1 is cut off,
@@ -130,7 +130,7 @@ fn recovery_continues_after_a_restart() {
     c.reconnect(1);
     c.run_for(3 * SECOND);
     assert_eq!(c.read(2, get(KEY).with(r(3))), ["v"]);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
 }
 
 /// The disk fails, and then the node finds its loss. A failed disk may keep what the node commits
@@ -142,7 +142,7 @@ fn a_loss_that_is_found_after_a_disk_failure_is_not_forgotten() {
     c.call(2, put("other", "v").with(w(1)));
     c.reconnect(2);
     c.settle();
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     c.restart(2, usize::MAX);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
 }
@@ -152,11 +152,11 @@ fn a_rolled_back_node_generates_no_dot_twice() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     c.store(2, put(KEY, "a").with(w(3)));
     let copy = c.disks[2].copy();
-    c.store(2, put(KEY, "b").keeping_all().with(w(3)));
+    c.store(2, put(KEY, "b").with_empty_context().with(w(3)));
     await_commit_reports(&mut c);
     c.roll_back(2, copy);
     c.reconnect(2);
-    c.store(2, put(KEY, "c").keeping_all().with(w(3)));
+    c.store(2, put(KEY, "c").with_empty_context().with(w(3)));
     c.run_for(3 * SECOND);
     for at in 0..3 {
         let shown = sorted(c.live(at, KEY));
@@ -179,7 +179,7 @@ fn a_rollback_does_not_restore_deleted_values() {
     assert_eq!(c.live(2, KEY), ["v"]);
     c.reconnect(2);
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 0);
     assert!((0..3).all(|at| c.live(at, KEY).is_empty()));
     c.assert_live(0..3, "other", &["v"]);
@@ -200,7 +200,7 @@ fn recovery_waits_for_missing_value_checks() {
     c.roll_back(2, copy);
     c.reconnect(2);
     c.run_without(3 * SECOND, has_dot_statuses);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
     assert_eq!(
         c.nodes[2].inspect().incomplete_vnodes(),
@@ -249,12 +249,16 @@ fn a_lost_record_is_restored() {
     c.disks[2].crash(usize::MAX);
     lose_record(&c.disks[2], KEY, true);
     c.start(2);
-    assert!(c.has_nothing(2, KEY) && c.dot_clock(2).contains(dot));
+    assert!(c.has_no_record(2, KEY) && c.dot_clock(2).contains(dot));
     c.reconnect(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.live(2, KEY), ["v"]);
-    assert_eq!(c.counted(2, "ValueRestored"), 1);
-    assert_eq!(c.counted(2, "LossDetected"), 0, "its commits are all there");
+    assert_eq!(c.event_count(2, "ValueRestored"), 1);
+    assert_eq!(
+        c.event_count(2, "LossDetected"),
+        0,
+        "its commits are all there"
+    );
 }
 
 /// One replica has lost a value without noticing. Another one still holds it, but was rolled back
@@ -276,7 +280,7 @@ fn a_value_that_one_replica_never_saw_is_not_deleted() {
     c.reconnect(2);
     // n2 must not receive the value before the other two have finished.
     c.run_without(2 * SECOND, |e| is_exchange(e) && e.involves(2));
-    assert_eq!(c.counted(1, "LossDetected"), 1);
+    assert_eq!(c.event_count(1, "LossDetected"), 1);
     assert_eq!(c.live(1, KEY), ["v"]);
     c.run_for(3 * SECOND);
     c.assert_live(0..3, KEY, &["v"]);
@@ -287,7 +291,7 @@ fn a_value_that_one_replica_never_saw_is_not_deleted() {
 #[test]
 fn a_value_that_is_still_being_replicated_is_not_deleted() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     c.disconnect(1);
     c.disconnect(2);
     c.store_record(0, KEY, &record);
@@ -299,7 +303,7 @@ fn a_value_that_is_still_being_replicated_is_not_deleted() {
     let hint = c.merge(u64::MAX, KEY, &record);
     c.inject(1, 0, hint);
     c.run_for(SECOND);
-    assert!(c.counted(0, "MissingValueInconclusive") > 0);
+    assert!(c.event_count(0, "MissingValueInconclusive") > 0);
     c.store_record_on([1, 2], KEY, &record);
     // A reconnect makes the replicas compare their data.
     c.disconnect(0);
@@ -329,7 +333,7 @@ fn a_delete_during_a_restore_wins() {
     assert!(c.is_gone(KEY));
     assert_eq!(c.in_flight(dot_statuses), 2);
     c.run_for(SECOND);
-    assert_eq!(c.counted(2, "ValueRestored"), 0);
+    assert_eq!(c.event_count(2, "ValueRestored"), 0);
     assert!(c.live(2, KEY).is_empty());
 }
 
@@ -354,7 +358,7 @@ fn a_corrupt_record_is_not_returned_and_is_repaired() {
     c.reconnect(0);
     c.reconnect(1);
     c.run_for(3 * SECOND);
-    assert!(c.counted(2, "CorruptionRepaired") > 0);
+    assert!(c.event_count(2, "CorruptionRepaired") > 0);
     assert_eq!(c.live(2, KEY), ["v"]);
     let record = c.record(0, KEY);
     assert!(c.all_have(&[1, 2], KEY, &record));
@@ -387,12 +391,12 @@ fn the_merkle_tree_reveals_a_missing_record() {
     c.store(0, put(KEY, "v").with(w(3)));
     lose_record(&c.disks[2], KEY, false);
     c.run_for(7 * SECOND);
-    assert_eq!(c.counted(2, "CorruptionDetected"), 1);
-    assert_eq!(c.counted(2, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(2, "CorruptionDetected"), 1);
+    assert_eq!(c.event_count(2, "CorruptionRepaired"), 1);
     assert_eq!(c.live(2, KEY), ["v"]);
-    assert!(c.counted(2, "VnodeScrubbed") >= 8);
+    assert!(c.event_count(2, "VnodeScrubbed") >= 8);
     assert_eq!(
-        c.counted(0, "CorruptionDetected") + c.counted(1, "CorruptionDetected"),
+        c.event_count(0, "CorruptionDetected") + c.event_count(1, "CorruptionDetected"),
         0
     );
 }
@@ -406,7 +410,7 @@ fn a_missing_record_is_not_reported_as_absent() {
     c.disconnect(1);
     lose_record(&c.disks[2], KEY, false);
     c.run_for(7 * SECOND);
-    assert_eq!(c.counted(2, "CorruptionDetected"), 1);
+    assert_eq!(c.event_count(2, "CorruptionDetected"), 1);
     for restarted in [false, true] {
         if restarted {
             c.restart(2, usize::MAX);
@@ -432,7 +436,7 @@ fn a_recovering_replica_abstains_from_missing_value_checks() {
     assert_eq!(c.dot_status(2, 0, dot), Some(DotStatus::Live));
 
     c.roll_back(2, copy);
-    assert!(c.dot_clock(2).contains(dot) && c.has_nothing(2, KEY));
+    assert!(c.dot_clock(2).contains(dot) && c.has_no_record(2, KEY));
     // At first, the node that still has the record is down.
     c.disconnect(1);
     lose_record(&c.disks[0], KEY, true);
@@ -444,7 +448,7 @@ fn a_recovering_replica_abstains_from_missing_value_checks() {
         "it has no report from another node yet"
     );
     c.run_for(SECOND);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.dot_status(0, 2, dot), Some(DotStatus::Missing));
     assert_eq!(c.dot_status(2, 0, dot), Some(DotStatus::Unknown));
 
@@ -467,7 +471,7 @@ fn a_recovering_replica_confirms_no_tombstones() {
     // Complete exchanges with one peer are not enough.
     let from_one = |e: &Envelope| is_exchange(e) && e.involves(1);
     c.run_without(SECOND, from_one);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     assert_eq!(c.nodes[2].inspect().incomplete_vnodes(), 8);
     let deleted = c.submit(0, delete(KEY).with(w(3)));
     c.run_without(4 * SECOND, from_one);
@@ -485,7 +489,7 @@ fn a_recovering_replica_confirms_no_tombstones() {
 #[test]
 fn writes_succeed_while_a_node_recovers() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    c.store_record(1, "other", &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(1, "other", &record_with(&[(foreign_dot(1), "v")], &[]));
     let copy = c.disks[2].copy();
     c.store(0, put(KEY, "old").with(w(3)));
     await_commit_reports(&mut c);
@@ -511,14 +515,17 @@ fn writes_succeed_while_a_node_recovers() {
 #[test]
 fn a_removal_is_applied_together_with_the_lost_value() {
     let mut c = Cluster::at_rest(3, no_maintenance());
-    let old = record_with(&[(foreign(1), "old")], &[]);
-    let new = record_with(&[(foreign(2), "new")], &[foreign(1)]);
-    c.store_record(2, KEY, &record_with(&[(foreign(2), "new")], &[]));
+    let old = record_with(&[(foreign_dot(1), "old")], &[]);
+    let new = record_with(&[(foreign_dot(2), "new")], &[foreign_dot(1)]);
+    c.store_record(2, KEY, &record_with(&[(foreign_dot(2), "new")], &[]));
     lose_record(&c.disks[2], KEY, true);
     c.reboot(2);
     c.store_record(2, KEY, &old);
-    assert!(c.dot_clock(2).contains(foreign(2)));
-    let third = record_with(&[(foreign(2), "new"), (foreign(3), "third")], &[foreign(1)]);
+    assert!(c.dot_clock(2).contains(foreign_dot(2)));
+    let third = record_with(
+        &[(foreign_dot(2), "new"), (foreign_dot(3), "third")],
+        &[foreign_dot(1)],
+    );
     for record in [&new, &third] {
         let message = c.merge(u64::MAX, KEY, record);
         c.disconnect(0);
@@ -534,7 +541,7 @@ fn a_removal_is_applied_together_with_the_lost_value() {
     }
     c.run_for(3 * SECOND);
     c.assert_live(0..3, KEY, &["new"]);
-    assert_eq!(c.counted(2, "ValueRestored"), 1);
+    assert_eq!(c.event_count(2, "ValueRestored"), 1);
 }
 
 /// A restored value comes with the rest of the record that held it. Regression test for seed
@@ -548,11 +555,11 @@ fn a_restored_value_comes_with_its_siblings() {
     lose_record(&c.disks[2], KEY, true);
     c.reboot(2);
     c.run_without(3 * SECOND / 2, is_exchange);
-    let caller = c.submit(0, put(KEY, "replaced").keeping_all().with(w(3)));
+    let caller = c.submit(0, put(KEY, "replaced").with_empty_context().with(w(3)));
     c.settle_without(is_exchange);
     let seen = c.response(caller).context();
     c.disconnect(2);
-    c.store(0, put(KEY, "new").having_seen(&seen).with(w(2)));
+    c.store(0, put(KEY, "new").with_context(&seen).with(w(2)));
     c.reconnect(2);
 
     for _ in 0..400 {
@@ -562,7 +569,7 @@ fn a_restored_value_comes_with_its_siblings() {
         assert!(is_whole, "{shown:?}");
     }
     assert_eq!(c.live(2, KEY).len(), 2, "{:?}: {}", c.live(2, KEY), c.log);
-    assert!(c.counted(2, "ValueRestored") > 0);
+    assert!(c.event_count(2, "ValueRestored") > 0);
 }
 
 /// A restored value also comes with its removals. Regression test for seeds 9002393 and 9442058.
@@ -573,7 +580,7 @@ fn a_restored_value_comes_with_its_tombstones() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     let seen = c.call(0, put(KEY, "old").with(w(3))).context();
     c.disconnect(1);
-    c.store(0, put(KEY, "new").having_seen(&seen).with(w(2)));
+    c.store(0, put(KEY, "new").with_context(&seen).with(w(2)));
     c.disconnect(2);
     c.disks[2].crash(usize::MAX);
     lose_record(&c.disks[2], KEY, true);
@@ -583,7 +590,7 @@ fn a_restored_value_comes_with_its_tombstones() {
     c.reconnect(1);
     // An exchange with n1 may have started before. It times out after 5 s.
     c.run_without(7 * SECOND, |e| is_exchange(e) && e.involves(1));
-    assert_eq!(c.counted(2, "ValueRestored"), 1);
+    assert_eq!(c.event_count(2, "ValueRestored"), 1);
     assert_eq!(c.live(1, KEY), ["old"]);
     let old = c.first_dot(1, KEY);
     assert!(c.record(2, KEY).tombstones().contains(old));
@@ -605,6 +612,6 @@ fn nothing_is_restored_into_an_old_generation() {
     c.submit(0, drop_bucket());
     c.run_without(2 * SECOND, has_dot_statuses);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(2, "ValueRestored"), 0);
+    assert_eq!(c.event_count(2, "ValueRestored"), 0);
     assert_eq!(c.nodes[2].inspect().stored_in(BUCKET, 0, KEY), None);
 }

@@ -15,7 +15,8 @@ const MANY: usize = 16 * FEW;
 /// larger size.
 #[track_caller]
 fn assert_linear(scenario: impl Fn(usize) -> CostCounters) -> CostCounters {
-    let (few, many) = (scenario(FEW), scenario(MANY));
+    let few = scenario(FEW);
+    let many = scenario(MANY);
     for ((what, small), (_, large)) in few.iter().zip(&many) {
         assert!(2 * large <= 3 * small, "bytes {what}:\n{few:?}\n{many:?}");
     }
@@ -33,7 +34,7 @@ fn with_short_slices() -> Limits {
 
 #[test]
 #[ignore = "slow"]
-fn copying_a_partition() {
+fn cost_of_copying_a_partition() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::with_holes(count);
         filled.lose_disk();
@@ -43,7 +44,7 @@ fn copying_a_partition() {
 
 #[test]
 #[ignore = "slow"]
-fn returning_after_an_absence() {
+fn cost_of_catching_up_after_an_outage() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.c.disconnect(2);
@@ -52,7 +53,7 @@ fn returning_after_an_absence() {
         }
         filled.measure(count / 4, |filled| {
             filled.c.reconnect(2);
-            filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
+            filled.run_until(|c| c.event_count(2, "ExchangeCompleted") >= 16);
             filled.assert_equal();
         })
     });
@@ -60,7 +61,7 @@ fn returning_after_an_absence() {
 
 #[test]
 #[ignore = "slow"]
-fn puts_after_a_copy() {
+fn cost_of_puts_after_a_partition_copy() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::with_holes(count);
         filled.lose_disk();
@@ -72,21 +73,21 @@ fn puts_after_a_copy() {
 /// The costs do not count for each key here, because a restart reads no key at all.
 #[test]
 #[ignore = "slow"]
-fn restarting() {
+fn cost_of_a_restart() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.measure(1, |filled| {
             filled.c.disconnect(2);
             filled.c.stop_and_start(2);
             filled.c.reconnect(2);
-            filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
+            filled.run_until(|c| c.event_count(2, "ExchangeCompleted") >= 16);
         })
     });
 }
 
 #[test]
 #[ignore = "slow"]
-fn scrubbing() {
+fn cost_of_a_scrub() {
     assert_linear(|count| {
         let limits = Limits {
             scrub_interval: SECOND / 10,
@@ -97,7 +98,7 @@ fn scrubbing() {
         filled.c.disconnect(1);
         let scrub = |filled: &mut PopulatedCluster, vnodes: usize| {
             filled.c.log.clear();
-            while filled.c.counted(2, "VnodeScrubbed") < vnodes {
+            while filled.c.event_count(2, "VnodeScrubbed") < vnodes {
                 filled.c.run_for(SECOND / 200);
             }
         };
@@ -112,12 +113,12 @@ fn scrubbing() {
 
 #[test]
 #[ignore = "slow"]
-fn dropping_the_bucket() {
+fn cost_of_dropping_a_bucket() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::new(count, with_short_slices());
         filled.measure(count, |filled| {
             filled.c.submit(0, drop_bucket());
-            filled.run_until(|c| (0..3).all(|at| c.counted(at, "BucketPurged") == 1));
+            filled.run_until(|c| (0..3).all(|at| c.event_count(at, "BucketPurged") == 1));
         })
     });
 }
@@ -130,14 +131,14 @@ fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
     let mut filled = PopulatedCluster::new(MANY, with_short_slices());
     filled.c.disconnect(2);
     filled.c.submit(0, drop_bucket());
-    filled.run_until(|c| (0..2).all(|at| c.counted(at, "BucketPurged") == 1));
+    filled.run_until(|c| (0..2).all(|at| c.event_count(at, "BucketPurged") == 1));
     filled.c.compares_tables = true;
     filled.sent_bytes = 0;
     filled.c.reconnect(2);
-    filled.run_until(|c| c.counted(2, "BucketPurged") == 1);
+    filled.run_until(|c| c.event_count(2, "BucketPurged") == 1);
     let sent_for_each_key = filled.sent_bytes / MANY as u64;
     assert!(sent_for_each_key < 20, "{sent_for_each_key} bytes");
-    filled.run_until(|c| c.counted(2, "ExchangeCompleted") >= 16);
+    filled.run_until(|c| c.event_count(2, "ExchangeCompleted") >= 16);
 }
 
 /// With 50 million keys, the purge filled the queue of a disk that was behind with its compactions.
@@ -158,13 +159,13 @@ fn a_purge_leaves_room_for_the_writes_of_clients() {
     c.deliver_all(|_| true);
     c.settle();
     assert!(c.is_written(caller));
-    filled.run_until(|c| c.counted(0, "BucketPurged") == 1);
+    filled.run_until(|c| c.event_count(0, "BucketPurged") == 1);
 }
 
 /// Each slice began at the first leaf, and passed the markers of all leaves that were deleted.
 #[test]
 #[ignore = "slow"]
-fn deleting_a_partition_that_has_moved() {
+fn cost_of_deleting_a_moved_partition() {
     assert_linear(|count| {
         let c = Cluster::at_rest_with_spares(3, 1, no_maintenance());
         let mut filled = PopulatedCluster::of(c, count);
@@ -188,7 +189,7 @@ fn a_purge_deletes_only_the_index_rows_that_exist() {
         let before = c.disks[0].committed_bytes();
         c.submit(0, drop_bucket());
         c.run_for(2 * SECOND);
-        assert_eq!(c.counted(0, "BucketPurged"), 1);
+        assert_eq!(c.event_count(0, "BucketPurged"), 1);
         assert!(c.disks[0].keys(Family::Tombstones).is_empty());
         c.disks[0].committed_bytes() - before
     });
@@ -197,7 +198,7 @@ fn a_purge_deletes_only_the_index_rows_that_exist() {
 
 #[test]
 #[ignore = "slow"]
-fn asking_for_the_status() {
+fn cost_of_a_status_request() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::new(count, no_maintenance());
         filled.measure(1, |filled| {
@@ -210,7 +211,7 @@ fn asking_for_the_status() {
 /// The status counts keys with tombstones. It passed the markers of all that were purged.
 #[test]
 #[ignore = "slow"]
-fn asking_for_the_status_after_tombstones_were_purged() {
+fn cost_of_a_status_request_after_a_tombstone_purge() {
     assert_linear(|count| {
         let mut filled = PopulatedCluster::new(count, with_gc());
         filled.c.disks[0].keep_delete_markers();
@@ -231,11 +232,15 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
     c.call(0, drop_bucket());
     c.submit(0, put("first", "v"));
     c.run_for(SECOND / 10);
-    c.store_record(0, "key", &record_with(&[(foreign(1 << 40), "new")], &[]));
+    c.store_record(
+        0,
+        "key",
+        &record_with(&[(foreign_dot(1 << 40), "new")], &[]),
+    );
     c.start_exchanges(1, 0);
     filled.run_until(|c| c.live(1, "key") == ["new"]);
-    assert_eq!(filled.c.counted(1, "BucketPurged"), 0);
-    filled.run_until(|c| c.counted(1, "BucketPurged") == 1);
+    assert_eq!(filled.c.event_count(1, "BucketPurged"), 0);
+    filled.run_until(|c| c.event_count(1, "BucketPurged") == 1);
     assert_eq!(filled.c.nodes[1].inspect().keys_held(), Some(2));
 }
 
@@ -243,7 +248,7 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
 /// keys in each part.
 #[test]
 #[ignore = "slow"]
-fn one_missed_write_is_found_without_reading_the_leaves_of_its_part() {
+fn one_missed_write_is_found_without_reading_all_leaves_of_its_subtree() {
     let limits = Limits {
         slice_units: 8,
         ..no_maintenance()
@@ -266,7 +271,7 @@ fn stored_sums_are_not_used_after_a_later_commit() {
     c.disconnect(2);
     c.stop_and_start(2);
     // The old sums equal the sums of the other nodes, and would hide this value.
-    c.store_record(2, "key", &record_with(&[(foreign(99), "new")], &[]));
+    c.store_record(2, "key", &record_with(&[(foreign_dot(99), "new")], &[]));
     c.reboot(2);
     c.run_for(SECOND);
     assert_eq!(c.live(0, "key"), ["new"]);
@@ -278,7 +283,7 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     c.input(0, Input::Wake);
-    c.nodes[0].wake_took(SECOND / 6);
+    c.nodes[0].record_wake_duration(SECOND / 6);
     let before = c.disks[0].keys(Family::Records).len();
     for _ in 0..25 {
         c.call(0, get(KEY));
@@ -287,7 +292,7 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     let paused = c.disks[0].keys(Family::Records).len();
     assert!(before - paused < 100, "{before} and {paused} keys");
     c.run_for(SECOND / 2);
-    assert_eq!(c.counted(0, "BucketPurged"), 1);
+    assert_eq!(c.event_count(0, "BucketPurged"), 1);
 }
 
 /// No request arrives between the first slice and the second one. The node is not idle, though.
@@ -298,7 +303,7 @@ fn background_work_keeps_its_share_between_two_requests() {
     c.call(0, drop_bucket());
     for _ in 0..2 {
         c.pass(9 * MS);
-        c.nodes[0].wake_took(4 * MS);
+        c.nodes[0].record_wake_duration(4 * MS);
         assert!(c.nodes[0].wake_at() > Some(c.now), "it does not pause");
     }
 }

@@ -19,7 +19,7 @@ fn tombstones_count_even_if_digests_are_equal() {
     // was removed.
     for coordinator in 0..3 {
         let mut c = Cluster::of(3);
-        let d = foreign(1);
+        let d = foreign_dot(1);
         let holds = |i: usize| (coordinator + i) % 3;
         c.store_record(holds(1), "k", &record_with(&[], &[d]));
         c.store_record(holds(2), "k", &record_with(&[(d, "removed")], &[]));
@@ -41,7 +41,7 @@ fn a_healthy_read_writes_nothing() {
 #[test]
 fn a_late_record_counts_even_if_its_node_is_down() {
     let mut c = Cluster::of(3);
-    c.store_record(1, "k", &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(1, "k", &record_with(&[(foreign_dot(1), "v")], &[]));
     let read = c.submit(0, get("k"));
     c.round_trip(0, 1);
     // The digest of n1 differs, so the coordinator asks for its record. The record is in flight
@@ -50,14 +50,14 @@ fn a_late_record_counts_even_if_its_node_is_down() {
     c.down(0, 1);
     assert_eq!(c.response_to(read), None, "n2 is asked now");
     c.deliver(1, 0);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     c.settle();
 }
 
 #[test]
 fn a_lost_replica_counts_only_while_digests_agree() {
     let mut c = Cluster::of(3);
-    c.store_record(2, "k", &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(2, "k", &record_with(&[(foreign_dot(1), "v")], &[]));
     let read = c.submit(0, get("k").with(r(2)));
     // Like n0, n1 has no value. That is enough for the quorum.
     c.round_trip(0, 1);
@@ -173,8 +173,9 @@ fn an_each_quorum_needs_every_region() {
 #[test]
 fn a_repeated_merge_is_not_acknowledged_before_the_sync() {
     let mut c = Cluster::of(3);
-    let record = record_with(&[(foreign(1), "v")], &[]);
-    let (first, again) = (c.merge(1, "k", &record), c.merge(2, "k", &record));
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
+    let first = c.merge(1, "k", &record);
+    let again = c.merge(2, "k", &record);
     assert_eq!(c.replies_to(1, 0, first), []);
     assert_eq!(
         c.replies_to(1, 0, again),
@@ -189,7 +190,7 @@ fn a_repeated_merge_is_not_acknowledged_before_the_sync() {
 #[test]
 fn a_durable_merge_of_a_written_record_requests_a_sync() {
     let mut c = Cluster::of(3);
-    let record = record_with(&[(foreign(1), "v")], &[]);
+    let record = record_with(&[(foreign_dot(1), "v")], &[]);
     let first = c.merge(1, "k", &record);
     assert_eq!(c.replies_to(1, 0, first), []);
     let written = ReplicaReply::Merged { synced: false };
@@ -282,7 +283,7 @@ fn a_restarted_node_generates_no_dot_twice() {
         let write = c.submit(0, put("k", "v").with(w(1)));
         c.sync(0);
         let context = c.response(write).context();
-        let dots = c.opened("k", &context);
+        let dots = c.context_dots("k", &context);
         assert!(seen.intersection(&dots).is_empty(), "{dots:?} twice");
         seen.join(&dots);
         // The restart may keep all commits or lose some.
@@ -307,19 +308,19 @@ fn a_put_is_stored_even_if_its_value_cannot_be_returned() {
     // has happened, so the response must not be "rejected". Otherwise a forwarding node would send
     // the put to another coordinator, and it would happen twice.
     let mut c = Cluster::of(3);
-    let mut broken = record_with(&[(foreign(1), "")], &[]);
+    let mut broken = record_with(&[(foreign_dot(1), "")], &[]);
     let mut sibling = broken.live()[0].clone();
     sibling.payload = Bytes::from_static(b"\xc1");
     broken = Record::from_parts(vec![sibling], broken.tombstones().clone());
     c.store_record(0, "k", &broken);
     let options = with_body();
-    let write = c.call(0, put("k", "v").keeping_all().with(options));
+    let write = c.call(0, put("k", "v").with_empty_context().with(options));
     let context = write.context();
     assert!(write.is_written());
     let stored = c.record(1, "k");
     assert_eq!(stored.live().len(), 1);
     let own = stored.live()[0].range.dot;
-    assert_eq!(c.opened("k", &context), DotSet::from_iter([own]));
+    assert_eq!(c.context_dots("k", &context), DotSet::from_iter([own]));
 }
 
 // ---- Deletes without a context ----
@@ -331,7 +332,7 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
     // delete.
     for coordinator in [0, 1] {
         let mut c = Cluster::of(3);
-        let d = foreign(1);
+        let d = foreign_dot(1);
         let value = record_with(&[(d, "v")], &[]);
         c.store_record_on(0..3, "k", &value);
         let removal = c.merge(1, "k", &record_with(&[], &[d]));
@@ -365,7 +366,8 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
 fn a_blind_delete_finds_removals_behind_equal_digests() {
     // n0 never had the value. n1 has removed it but has not synced that. n2 still has it.
     let mut c = Cluster::of(3);
-    let (d, e) = (foreign(1), foreign(2));
+    let d = foreign_dot(1);
+    let e = foreign_dot(2);
     let shared = record_with(&[(e, "kept")], &[]);
     c.store_record(0, "k", &shared);
     c.store_record(1, "k", &record_with(&[(e, "kept"), (d, "v")], &[]));
@@ -396,7 +398,7 @@ fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
     let response = c.response(write);
     assert!(!response.nothing_happened(), "{response:?}");
 
-    let later = c.merge(9, "k", &record_with(&[(foreign(1), "x")], &[]));
+    let later = c.merge(9, "k", &record_with(&[(foreign_dot(1), "x")], &[]));
     let rejected = c.replies_to(0, 1, later);
     assert_matches!(
         rejected[..],

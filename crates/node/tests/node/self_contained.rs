@@ -119,8 +119,12 @@ fn a_large_value_carries_at_most_one_kib_of_tombstones() {
     // Each interval takes two bytes.
     for (intervals, is_carried) in [(400, true), (600, false)] {
         let mut c = Cluster::at_rest(3, no_maintenance());
-        let removed: Vec<_> = (1..=intervals).map(|i| foreign(2 * i + 1)).collect();
-        c.store_record_on(0..3, KEY, &record_with(&[(foreign(1), "old")], &removed));
+        let removed: Vec<_> = (1..=intervals).map(|i| foreign_dot(2 * i + 1)).collect();
+        c.store_record_on(
+            0..3,
+            KEY,
+            &record_with(&[(foreign_dot(1), "old")], &removed),
+        );
         c.quietly(|c| put_all(c, &[&value]));
         for at in 0..3 {
             assert_eq!(c.record(at, KEY).is_self_contained(), is_carried, "n{at}");
@@ -170,11 +174,12 @@ fn a_late_copy_of_a_missed_value_does_not_return_on_new_replicas() {
 fn the_tombstone_of_an_unseen_sibling_spreads() {
     let mut c = Cluster::at_rest(3, without_hints(with_gc()));
     put_all(&mut c, &["p", "q"]);
-    let sibling = c.submit(0, put(KEY, "x").keeping_all());
+    let sibling = c.submit(0, put(KEY, "x").with_empty_context());
     c.lose(0, 2);
     c.settle();
-    let (late, seen) = (c.record(0, KEY), c.response(sibling).context());
-    let record = missed(&mut c, delete(KEY).having_seen(&seen));
+    let late = c.record(0, KEY);
+    let seen = c.response(sibling).context();
+    let record = missed(&mut c, delete(KEY).with_context(&seen));
     assert!(record.needs_purge() && record.digest() == c.record(2, KEY).digest());
 
     c.run_for(10 * SECOND);
@@ -202,7 +207,7 @@ fn a_put_with_an_old_context_carries_no_other_tombstones() {
     let old = c.store(0, put(KEY, "p")).context();
     put_all(&mut c, &["q"]);
     missed(&mut c, put(KEY, "missed"));
-    c.store(0, put(KEY, "sibling").having_seen(&old));
+    c.store(0, put(KEY, "sibling").with_context(&old));
     c.assert_live([0, 1], KEY, &["missed", "sibling"]);
     c.assert_live([2], KEY, &["q", "sibling"]);
 }
@@ -233,7 +238,7 @@ fn a_final_sync_copies_the_whole_record() {
 
 /// The target had the tombstone of "o" when it replied, so the difference lacks it.
 #[test]
-fn a_repair_is_whole_for_a_replica_that_has_lost_its_record_since() {
+fn a_repair_sends_the_whole_record_in_case_the_replica_has_lost_it() {
     let mut listing = list(KEY, 10);
     (listing.values, listing.options) = (true, r(3));
     for read in [get(KEY).with(r(3)), Request::List(listing)] {
@@ -266,7 +271,7 @@ fn a_further_read_repair_does_not_cancel_a_restore() {
     assert!(c.live(2, KEY).is_empty());
     c.settle();
     assert_eq!(c.live(2, KEY), ["q"]);
-    assert_eq!(c.counted(2, "MissingValueChecked"), 1);
+    assert_eq!(c.event_count(2, "MissingValueChecked"), 1);
 }
 
 // ---- Garbage collection ----
@@ -274,12 +279,12 @@ fn a_further_read_repair_does_not_cancel_a_restore() {
 /// The put carries the tombstones to a replica that has purged them, and the purge reaches replicas
 /// that have the put.
 #[test]
-fn a_purge_that_crosses_an_overwrite_ends() {
+fn a_purge_that_races_with_an_overwrite_terminates() {
     for (coordinator, early) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         let mut c = Cluster::at_rest(3, with_gc());
         let seen = c.store(0, put(NAME, "deleted")).context();
-        c.store(0, put(NAME, "old").keeping_all());
-        c.store(0, delete(NAME).having_seen(&seen));
+        c.store(0, put(NAME, "old").with_empty_context());
+        c.store(0, delete(NAME).with_context(&seen));
         let is_purging = (0..100).any(|_| {
             c.run_without(50 * MS, is_purge);
             c.in_flight(is_purge) > 0
@@ -305,7 +310,8 @@ enum Fault {
 
 /// Overwrites a key several times, once after a fault of its coordinator.
 fn overwrite_with(c: &mut Cluster, fault: Fault, write: &Request) {
-    let (primaries, fallback) = (c.primaries(NAME), c.fallbacks(NAME)[0]);
+    let primaries = c.primaries(NAME);
+    let fallback = c.fallbacks(NAME)[0];
     let first = primaries[0];
     c.write(first, write.clone());
     let copy = c.disks[first].copy();
@@ -397,7 +403,7 @@ fn the_holes_of_a_clock_are_closed_after_an_outage() {
     assert_self_contained(&c, &[0, 1, 2], &keys[0]);
     assert_eq!(c.total("TombstonesPurged"), 0);
     assert!(c.dot_clock(2).interval_count() > 1, "n2 has missed no dots");
-    let seen = c.nodes[2].inspect().seen_of(BUCKET, 0, KEY).unwrap();
+    let seen = c.nodes[2].inspect().seen_dots(BUCKET, 0, KEY).unwrap();
     assert_eq!(seen, c.dot_clock(0));
 }
 

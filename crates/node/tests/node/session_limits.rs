@@ -11,7 +11,7 @@ fn two_regions(kind: BucketKind) -> Cluster {
     let mut c = Cluster::at_rest_in(&EU_AND_US, no_maintenance());
     c.create_with_kind(kind);
     c.advance_clocks(SECOND);
-    c.rested()
+    c.warmed_up()
 }
 
 fn connect_regions(c: &mut Cluster, are_connected: bool) {
@@ -45,8 +45,8 @@ fn remove_every_second(c: &mut Cluster, session: &mut Session, at: usize) {
 
 #[track_caller]
 fn assert_shows_the_rest(response: &Response) {
-    let rest = Vec::from_iter((1..ELEMENTS).step_by(2).map(name));
-    let rest: Option<Value> = set(&Vec::from_iter(rest.iter().map(String::as_str)));
+    let rest: Vec<_> = (1..ELEMENTS).step_by(2).map(name).collect();
+    let rest: Option<Value> = set(&rest.iter().map(String::as_str).collect::<Vec<_>>());
     let shown = Value::decode(&response.crdt().value).ok();
     assert!(shown == rest, "the set has other elements");
 }
@@ -107,7 +107,7 @@ fn a_session_keeps_the_expiry_times_that_it_has_set() {
             BucketKind::Set => elements(&["v"], &[]),
             _ => put(KEY, "v"),
         };
-        c.call(0, lasting_ttl(write));
+        c.call(0, with_test_ttl(write));
         connect_regions(&mut c, false);
         let mut session = Session::default();
         session.call(&mut c, 0, expire(lifetime));

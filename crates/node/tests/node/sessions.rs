@@ -44,7 +44,7 @@ fn a_read_asks_other_replicas_for_values_that_the_session_saw() {
     assert_eq!(session.receive(&c, read).values(), ["v"]);
     // A client without a session gets the response of that one replica.
     let read = c.submit(2, get("k").with(r(1)));
-    assert_eq!(c.shown(read), [""; 0]);
+    assert_eq!(c.returned_values(read), [""; 0]);
 }
 
 /// One replica, n1, has silently lost the value `old`, and has taken `later` since. A session that
@@ -94,13 +94,11 @@ fn a_value_seen_as_deleted_is_not_shown_again() {
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));
     let context = session.call(&mut c, 0, get("k")).context();
-    session.call_isolated(&mut c, 0, delete("k").having_seen(&context).with(w(1)));
-    let (read, other) = (
-        session.submit(&mut c, 1, get("k").with(r(1))),
-        c.submit(1, get("k").with(r(1))),
-    );
+    session.call_isolated(&mut c, 0, delete("k").with_context(&context).with(w(1)));
+    let read = session.submit(&mut c, 1, get("k").with(r(1)));
+    let other = c.submit(1, get("k").with(r(1)));
     c.settle();
-    assert_eq!(c.shown(other), ["v"]);
+    assert_eq!(c.returned_values(other), ["v"]);
     assert_eq!(session.receive(&c, read), absent());
 }
 
@@ -124,7 +122,7 @@ fn a_delete_removes_values_that_its_session_has_not_seen() {
     let mut c = Cluster::of(3);
     let mut session = Session::default();
     session.call(&mut c, 0, put("k", "seen").with(w(3)));
-    c.store(1, put("k", "unseen").keeping_all().with(w(3)));
+    c.store(1, put("k", "unseen").with_empty_context().with(w(3)));
     let removal = session.call(&mut c, 0, delete("k"));
     assert_eq!(removal, changed());
     assert_eq!(c.read(2, get("k").with(r(3))), [""; 0]);
@@ -143,7 +141,7 @@ fn an_lww_write_is_later_than_all_that_its_session_has_seen() {
     c.set_clock(0, 60_000);
     session.call_isolated(&mut c, 0, put("k", "second").with(w(1)));
     // n1 knows only the first value, and the client's context covers only that one.
-    let third = put("k", "third").having_seen(&context).with(w(1));
+    let third = put("k", "third").with_context(&context).with(w(1));
     session.call_isolated(&mut c, 1, third);
     let read = session.call(&mut c, 0, get("k").with(r(3)));
     assert_eq!(read.values(), ["third"]);
@@ -175,7 +173,7 @@ fn a_majority_confirms_a_delete_whose_tombstone_was_purged() {
     let mut session = Session::default();
     c.store(0, put("k", "v").with(w(3)));
     let context = session.call(&mut c, 0, get("k")).context();
-    c.submit(0, put("k", "other").having_seen(&context).with(w(3)));
+    c.submit(0, put("k", "other").with_context(&context).with(w(3)));
     c.run_for(20 * SECOND);
     assert!(c.record(1, "k").tombstones().is_empty(), "it was collected");
 
@@ -198,7 +196,7 @@ fn a_node_learns_of_a_missed_drop_from_a_session() {
     session.call_isolated(&mut c, 0, put("k", "new").with(w(1)));
     c.compares_tables = true;
     let other = c.submit(2, get("k").with(r(1)));
-    assert_eq!(c.shown(other), ["v"]);
+    assert_eq!(c.returned_values(other), ["v"]);
     let read = session.submit(&mut c, 2, get("k").with(r(1)));
     assert_eq!(c.rejection(read), Rejection::SessionNotSatisfied);
     c.settle();

@@ -21,7 +21,7 @@ fn large(i: usize) -> String {
 }
 
 fn old(i: usize) -> Record {
-    record_with(&[(foreign(2 * i as u64 + 1), &large(i))], &[])
+    record_with(&[(foreign_dot(2 * i as u64 + 1), &large(i))], &[])
 }
 
 fn assert_bounded(c: &Cluster) {
@@ -48,7 +48,10 @@ fn the_scrub_reads_large_records_in_slices() {
         c.store_record(0, key, &old(i));
     }
     c.run_for(8 * SECOND);
-    assert!(c.counted(0, "VnodeScrubbed") >= 8, "one for each partition");
+    assert!(
+        c.event_count(0, "VnodeScrubbed") >= 8,
+        "one for each partition"
+    );
     assert_bounded(&c);
 }
 
@@ -57,7 +60,7 @@ fn the_scrub_reads_large_records_in_slices() {
 fn an_exchange_merges_large_records_in_slices() {
     let mut c = Cluster::at_rest(3, no_maintenance());
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
-        let small = record_with(&[(foreign(2 * i as u64 + 2), "small")], &[]);
+        let small = record_with(&[(foreign_dot(2 * i as u64 + 2), "small")], &[]);
         c.store_record(0, key, &small);
         c.store_record(1, key, &old(i));
     }
@@ -74,7 +77,8 @@ fn an_exchange_merges_large_records_in_slices() {
 fn tombstones_of_large_records_are_purged_in_small_rounds() {
     let mut c = Cluster::at_rest(3, with_gc());
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
-        let (before, now) = (foreign(2 * i as u64 + 1), foreign(2 * i as u64 + 2));
+        let before = foreign_dot(2 * i as u64 + 1);
+        let now = foreign_dot(2 * i as u64 + 2);
         c.store_record_on(0..3, key, &record_with(&[(now, &large(i))], &[before]));
     }
     c.run_for(20 * SECOND);
@@ -92,7 +96,7 @@ fn large_values_that_have_expired_are_deleted_in_slices() {
     c.advance_clocks(SECOND + SKEW);
     c.run_for(20 * SECOND);
     let keys = c.keys_of_one_partition(KEYS);
-    assert!(keys.iter().all(|key| c.has_nothing(0, key)));
+    assert!(keys.iter().all(|key| c.has_no_record(0, key)));
     assert_bounded(&c);
 }
 

@@ -28,7 +28,7 @@ fn keys(c: &Cluster, count: usize) -> Vec<String> {
 /// The disk of the slow node is busy, and other nodes fill its backlog.
 fn fill_backlog(c: &mut Cluster) {
     for (i, key) in keys(c, 20).iter().enumerate() {
-        let record = record_with(&[(foreign(1 + i as u64), &"v".repeat(1_000))], &[]);
+        let record = record_with(&[(foreign_dot(1 + i as u64), &"v".repeat(1_000))], &[]);
         let merge = c.merge(i as u64, key, &record);
         c.inject(0, SLOW, merge);
     }
@@ -45,7 +45,7 @@ fn a_replica_with_a_slow_disk_rejects_writes_and_gets_them_later() {
         assert!(c.is_written(stored));
         assert!(c.nodes[SLOW].disk_backlog_bytes() <= BACKLOG_MAX as u64 + COMMIT_MAX);
     }
-    assert!(c.counted(SLOW, "DiskBacklogExceeded") > 30);
+    assert!(c.event_count(SLOW, "DiskBacklogExceeded") > 30);
     // The fallback stores no hints, because they would only move the load.
     assert!((0..4).all(|at| c.hints(at) == 0));
 
@@ -71,7 +71,7 @@ fn a_rejected_write_leaves_no_trace() {
         (clock, c.record(SLOW, "k"), pending.last)
     };
     let before = state(&c);
-    let removal = c.merge(99, "k", &record_with(&[], &[foreign(99)]));
+    let removal = c.merge(99, "k", &record_with(&[], &[foreign_dot(99)]));
     c.inject(0, SLOW, removal);
     let reply = c.wire.pop().expect("a reply").message;
     let overloaded = ReplicaReply::Rejected(Rejection::Overloaded);
@@ -84,7 +84,7 @@ fn a_rejected_write_leaves_no_trace() {
     let read = c.submit(SLOW, get("k").with(r(1)));
     c.settle_without_disk(SLOW);
     assert_eq!(c.rejection(rejected), Rejection::Overloaded);
-    assert_eq!(c.shown(read), ["old"]);
+    assert_eq!(c.returned_values(read), ["old"]);
     assert_eq!(state(&c), before);
 
     c.reconnect(SLOW);
@@ -95,7 +95,7 @@ fn a_rejected_write_leaves_no_trace() {
 /// Other nodes still send their exclusive writes to the first replica. If it passed on those of its
 /// own clients, two of them could succeed.
 #[test]
-fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
+fn a_slow_first_replica_does_not_forward_exclusive_writes() {
     let mut c = with_small_backlog(3);
     let mut keys = (0..).map(|i| format!("sale-{i}"));
     let key = keys.find(|key| c.replicas(key)[0] == SLOW).expect("a key");
@@ -110,7 +110,7 @@ fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
     // A nearly full disk rejects puts from all nodes, so another replica becomes the owner,
     // also for deletes.
     c.sync(SLOW);
-    c.free_bytes(SLOW, 99);
+    c.set_free_bytes(SLOW, 99);
     let created = c.submit(SLOW, create());
     c.settle_without_disk(SLOW);
     assert!(c.is_written(created));

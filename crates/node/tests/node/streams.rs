@@ -26,7 +26,7 @@ fn page_in(envelope: &Envelope) -> Option<&StreamPage> {
 fn after_pages(pages: usize) -> PopulatedCluster {
     let mut filled = PopulatedCluster::new(KEYS, no_maintenance());
     filled.lose_disk();
-    while filled.c.counted(2, "PageStreamed") < pages {
+    while filled.c.event_count(2, "PageStreamed") < pages {
         filled.c.run_for(SECOND / 200);
     }
     filled
@@ -36,7 +36,7 @@ fn after_pages(pages: usize) -> PopulatedCluster {
 fn an_empty_vnode_gets_each_key_once_and_from_one_replica() {
     let mut filled = after_pages(0);
     filled.recover();
-    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
     assert_eq!(filled.c.total("KeyReconciled"), 0);
 }
 
@@ -59,7 +59,7 @@ fn a_stream_continues_after_a_crash() {
     filled.c.reboot(2);
     filled.run_until(|c| c.nodes[2].inspect().incomplete_vnodes() == 0);
     filled.assert_equal();
-    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
     assert_eq!(filled.c.total("KeyReconciled"), 0);
 }
 
@@ -81,19 +81,19 @@ fn the_exchanges_find_what_a_stream_has_missed() {
 fn a_stream_adopts_no_dots() {
     let mut filled = PopulatedCluster::with_holes(KEYS);
     filled.lose_disk();
-    while filled.c.counted(2, "PageStreamed") < 6 {
+    while filled.c.event_count(2, "PageStreamed") < 6 {
         filled.c.run_for(SECOND / 200);
     }
     let seen = |c: &Cluster| -> DotSet {
         c.nodes[2]
             .inspect()
-            .seen_of(BUCKET, 0, "key")
+            .seen_dots(BUCKET, 0, "key")
             .expect("readable")
     };
-    assert!(!seen(&filled.c).contains(foreign(1)));
+    assert!(!seen(&filled.c).contains(foreign_dot(1)));
     assert_eq!(filled.c.nodes[2].inspect().incomplete_vnodes(), 1);
     filled.recover();
-    assert!(seen(&filled.c).contains(foreign(1)));
+    assert!(seen(&filled.c).contains(foreign_dot(1)));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
     filled.c.start_exchanges(2, 0);
     filled.c.run_for(5 * SECOND);
     filled.assert_equal();
-    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 6);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_vnode_that_has_lost_a_few_writes_gets_no_stream() {
     filled.c.restart_unclean(2);
     filled.c.reconnect(2);
     filled.recover();
-    assert_eq!(filled.c.counted(2, "PageStreamed"), 0);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 0);
 }
 
 /// Node 2 has merged two pages. `change` replaces the third one on its way.
@@ -139,9 +139,9 @@ fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> PopulatedCluster
 #[ignore = "slow"]
 fn a_page_that_does_not_advance_interrupts_the_stream() {
     let mut filled = with_third_page(|page| page.as_mut().unwrap().next = Some(Bytes::new()));
-    let before = filled.c.counted(2, "ExchangeInterrupted");
+    let before = filled.c.event_count(2, "ExchangeInterrupted");
     filled.c.settle();
-    assert_eq!(filled.c.counted(2, "ExchangeInterrupted"), before + 1);
+    assert_eq!(filled.c.event_count(2, "ExchangeInterrupted"), before + 1);
     filled.recover();
 }
 
@@ -150,8 +150,10 @@ fn a_page_that_does_not_advance_interrupts_the_stream() {
 #[ignore = "slow"]
 fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
     let has_position = |filled: &PopulatedCluster| {
-        let rows = filled.c.disks[2].keys(Family::Meta);
-        rows.iter().any(|row| row.starts_with(b"stream"))
+        filled.c.disks[2]
+            .keys(Family::Meta)
+            .iter()
+            .any(|row| row.starts_with(b"stream"))
     };
     let mut filled = with_third_page(|page| *page = None);
     assert!(has_position(&filled));
@@ -160,7 +162,7 @@ fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
     filled.c.run_for(20 * SECOND);
     filled.c.reconnect(1);
     filled.recover();
-    assert_eq!(filled.c.counted(2, "PageStreamed"), 2);
+    assert_eq!(filled.c.event_count(2, "PageStreamed"), 2);
     assert!(!has_position(&filled));
 }
 
@@ -186,7 +188,7 @@ fn a_purge_keeps_the_sums_of_other_keyspaces() {
     c.submit(0, bucket("other", BucketAction::Drop));
     c.run_for(SECOND);
     for at in 0..3 {
-        assert_eq!(c.counted(at, "BucketPurged"), 1);
+        assert_eq!(c.event_count(at, "BucketPurged"), 1);
         assert_eq!(c.nodes[at].inspect().keys_held(), Some(KEYS as u64));
     }
 }
@@ -216,7 +218,8 @@ fn a_stream_has_only_the_present_buckets_of_its_keyspace() {
     c.call(0, drop_bucket());
     c.store(0, put("key", "new"));
     let vnode = c.vnode("key");
-    let (partition, other) = (vnode.partition.0.to_be_bytes(), BucketId::new("other", 0));
+    let partition = vnode.partition.0.to_be_bytes();
+    let other = BucketId::new("other", 0);
     let is_other = |row: &Bytes| row[..2] == partition && row[2..10] == other.0[..8];
     let has_other = |at: usize| c.disks[at].keys(Family::Records).iter().any(is_other);
     let sender = (0..3)

@@ -66,7 +66,7 @@ fn export_named(c: &mut Cluster) -> Vec<String> {
 /// Puts are acknowledged while only n0 knows of the creation. Returns their keys.
 fn race(c: &mut Cluster, changes: PropertyChanges) -> Vec<String> {
     create_alone(c, 0, changes);
-    let keys = Vec::from_iter((0..10).map(|i| format!("k{i}")));
+    let keys: Vec<_> = (0..10).map(|i| format!("k{i}")).collect();
     for key in &keys {
         c.store(1, put(key, "v").in_bucket(NEW));
     }
@@ -92,7 +92,7 @@ fn the_kind_and_placement_of_a_created_bucket_are_fixed() {
             "create a new bucket"
         };
         let rejected = c.call_and_wait(1, bucket(BUCKET, BucketAction::Set(changes)));
-        assert_says(&rejected.why(Rejection::Conflict), remedy);
+        assert_contains(&rejected.rejection_message(Rejection::Conflict), remedy);
     }
     c.manage(1, BucketAction::Set(properties(|p| p.n = Some(3))));
 }
@@ -150,7 +150,7 @@ fn equal_concurrent_creations_all_succeed() {
 }
 
 #[test]
-fn usual_creations_begin_different_generations_and_leave_no_note() {
+fn ordinary_creations_start_distinct_generations_without_a_warning() {
     let mut c = Cluster::of(5);
     let mut generations = BTreeSet::new();
     for kind in BucketKind::ALL {
@@ -159,7 +159,8 @@ fn usual_creations_begin_different_generations_and_leave_no_note() {
                 continue;
             }
             let mut changes = with_kind(kind);
-            (changes.n, changes.group_by) = (Some(n), Some(separator.to_owned()));
+            changes.n = Some(n);
+            changes.group_by = Some(separator.to_owned());
             let create = bucket(
                 &generations.len().to_string(),
                 BucketAction::Create(changes),

@@ -18,17 +18,17 @@ const LATER: Duration = Duration::from_secs(15);
 /// Puts a value with the context of all current values.
 fn replace(c: &mut Cluster, at: usize, value: &str) {
     let seen = c.call(at, get(KEY)).context();
-    c.store(at, put(KEY, value).having_seen(&seen));
+    c.store(at, put(KEY, value).with_context(&seen));
 }
 
 fn is_purged(c: &Cluster, nodes: &[usize]) -> bool {
-    nodes.iter().all(|at| c.has_nothing(*at, KEY))
+    nodes.iter().all(|at| c.has_no_record(*at, KEY))
 }
 
 fn seen(c: &Cluster, at: usize) -> DotSet {
     c.nodes[at]
         .inspect()
-        .seen_of(BUCKET, 0, KEY)
+        .seen_dots(BUCKET, 0, KEY)
         .expect("a sound disk")
 }
 
@@ -57,11 +57,14 @@ fn a_late_hint_does_not_restore_a_value_after_tombstone_gc() {
     );
     c.run_for(2 * SECOND);
     assert!(is_purged(&c, &p));
-    assert!(p.iter().all(|at| c.counted(*at, "TombstonesPurged") == 1));
+    assert!(
+        p.iter()
+            .all(|at| c.event_count(*at, "TombstonesPurged") == 1)
+    );
 
     c.reconnect(f[0]);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(f[0], "HandedOff"), 1);
+    assert_eq!(c.event_count(f[0], "HandedOff"), 1);
     assert_eq!(c.hints(f[0]), 0);
     assert!(p.iter().all(|at| c.live(*at, KEY).is_empty()));
     assert_eq!(c.call(p[2], get(KEY).with(r(3))), absent());
@@ -79,7 +82,7 @@ fn a_tombstone_is_kept_while_one_primary_is_down() {
     assert_eq!(c.live(p[2], KEY), ["v"]);
     for at in [p[0], p[1]] {
         assert!(!c.record(at, KEY).tombstones().is_empty(), "n{at}");
-        assert_eq!(c.counted(at, "TombstonesPurged"), 0);
+        assert_eq!(c.event_count(at, "TombstonesPurged"), 0);
     }
     // The returning node learns of the delete from the tombstone.
     c.reconnect(p[2]);
@@ -117,13 +120,13 @@ fn a_restart_voids_earlier_confirmations() {
         c.store(p[0], put(KEY, "v").with(w(3)));
         c.store(p[0], delete(KEY).with(w(3)));
         c.run_for(4 * SECOND);
-        assert_eq!(c.counted(p[0], "TombstonesConfirmed"), 1);
+        assert_eq!(c.event_count(p[0], "TombstonesConfirmed"), 1);
         c.reboot(p[restarted]);
         c.run_for(4 * SECOND);
-        assert_eq!(c.counted(p[0], "TombstonesConfirmed"), 2);
-        assert_eq!(c.counted(p[0], "TombstonesPurged"), 0);
+        assert_eq!(c.event_count(p[0], "TombstonesConfirmed"), 2);
+        assert_eq!(c.event_count(p[0], "TombstonesPurged"), 0);
         c.run_for(4 * SECOND);
-        assert_eq!(c.counted(p[0], "TombstonesPurged"), 1);
+        assert_eq!(c.event_count(p[0], "TombstonesPurged"), 1);
         assert!(is_purged(&c, &p));
     }
 }
@@ -136,7 +139,7 @@ fn a_hint_is_not_rejected_again_after_a_missing_value_check() {
     let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.store(p[0], put(KEY, "a").with(w(3)));
-    c.store(p[0], put(KEY, "b").keeping_all().with(w(3)));
+    c.store(p[0], put(KEY, "b").with_empty_context().with(w(3)));
     let late = hinted(&c, f[0]);
     assert_eq!(late.len(), 2);
     c.disconnect(f[0]);
@@ -153,23 +156,23 @@ fn a_hint_is_not_rejected_again_after_a_missing_value_check() {
     // The hint arrives and is rejected. Its holder goes down before it can send the hint again.
     c.reconnect(f[0]);
     for _ in 0..100 {
-        if c.counted(f[0], "HandoffRejected") > 0 {
+        if c.event_count(f[0], "HandoffRejected") > 0 {
             break;
         }
         c.run_for(SECOND / 100);
     }
-    assert_eq!(c.counted(f[0], "HandoffRejected"), 1);
+    assert_eq!(c.event_count(f[0], "HandoffRejected"), 1);
     let why = "REJECTED: node not ready: consistency check in progress";
-    assert_says(&c.log, why);
+    assert_contains(&c.log, why);
     c.disconnect(f[0]);
     c.run_for(LATER);
-    assert_eq!(c.counted(p[2], "MissingValueDeleted"), 1);
+    assert_eq!(c.event_count(p[2], "MissingValueDeleted"), 1);
     assert!(is_purged(&c, &p));
     let own = c.dot_clock(p[2]);
     assert!(late.iter().all(|dot| own.contains(*dot)), "{own:?}");
     c.reconnect(f[0]);
     c.run_for(SECOND);
-    assert_eq!(c.counted(f[0], "HandoffRejected"), 1);
+    assert_eq!(c.event_count(f[0], "HandoffRejected"), 1);
     assert_eq!(c.hints(f[0]), 0);
     c.run_for(LATER);
     assert!(is_purged(&c, &p));
@@ -178,7 +181,7 @@ fn a_hint_is_not_rejected_again_after_a_missing_value_check() {
 /// A value is deleted between the responses of two replicas to one read. Its tombstone is kept
 /// until no such read can be under way. So the second response contains the tombstone.
 #[test]
-fn a_tombstone_is_kept_until_earlier_reads_are_over() {
+fn a_tombstone_is_kept_until_earlier_reads_complete() {
     let limits = Limits {
         timeout: 3 * SECOND,
         tombstone_gc_interval: 3 * SECOND,
@@ -204,7 +207,7 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
 #[test]
 fn a_read_shows_a_value_that_one_replica_never_had() {
     let (mut c, p, _) = with_roles(Cluster::at_rest(4, no_maintenance()));
-    c.store_record(p[0], KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.store_record(p[0], KEY, &record_with(&[(foreign_dot(1), "v")], &[]));
     assert_eq!(c.read(p[0], get(KEY).with(r(3))), ["v"]);
     assert_eq!(c.live(p[2], KEY), ["v"]);
 }
@@ -227,7 +230,7 @@ fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
     assert_eq!(hinted(&c, f[0]).len(), 1);
     let read = c.submit(p[0], get(KEY).with(r(2)));
     c.run_for(SECOND);
-    assert_eq!(c.counted(p[0], "FallbackRead"), 1);
+    assert_eq!(c.event_count(p[0], "FallbackRead"), 1);
     assert_eq!(c.response_to(read), Some(&absent()));
 }
 
@@ -242,7 +245,7 @@ fn a_hinted_value_that_no_primary_has_seen_is_shown() {
     c.reconnect(p[1]);
     let read = c.submit(p[1], get(KEY).with(r(2)));
     c.run_for(SECOND);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 /// A range of tombstones covers counters that no replica has seen. They may belong to other keys,
@@ -255,11 +258,11 @@ fn a_purged_tombstone_range_affects_only_its_own_key() {
         .map(|i| format!("other-{i}"))
         .find(|key| c.vnode(key) == c.vnode(KEY))
         .expect("there are more keys than partitions");
-    let removed = record_with(&[], &[foreign(1), foreign(2), foreign(3)]);
+    let removed = record_with(&[], &[foreign_dot(1), foreign_dot(2), foreign_dot(3)]);
     for at in p {
         c.store_record(at, KEY, &removed);
         let own = c.dot_clock(at);
-        assert!(own.contains(foreign(3)) && !own.contains(foreign(2)));
+        assert!(own.contains(foreign_dot(3)) && !own.contains(foreign_dot(2)));
     }
     c.run_for(2 * SECOND);
     assert!(
@@ -269,16 +272,20 @@ fn a_purged_tombstone_range_affects_only_its_own_key() {
     c.reboot(p[1]);
     c.run_for(2 * SECOND);
     for at in p {
-        c.store_record(at, &other, &record_with(&[(foreign(2), "another")], &[]));
+        c.store_record(
+            at,
+            &other,
+            &record_with(&[(foreign_dot(2), "another")], &[]),
+        );
         assert_eq!(c.live(at, &other), ["another"], "n{at}");
-        c.store_record(at, KEY, &record_with(&[(foreign(1), "late")], &[]));
+        c.store_record(at, KEY, &record_with(&[(foreign_dot(1), "late")], &[]));
         assert!(c.live(at, KEY).is_empty(), "n{at}");
     }
     c.run_for(2 * SECOND);
     assert!(is_purged(&c, &p));
     assert_eq!(c.call(p[0], get(KEY).with(r(3))), absent());
     // Every replica has seen the late dot now, so its own clock rejects further copies.
-    assert!(p.iter().all(|at| c.dot_clock(*at).contains(foreign(1))));
+    assert!(p.iter().all(|at| c.dot_clock(*at).contains(foreign_dot(1))));
 }
 
 /// A replica was down during several overwrites of a key, so it never sees their dots. It compares
@@ -302,9 +309,11 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
     c.reconnect(p[2]);
     let residual = |c: &Cluster| {
         let storage = c.nodes[p[2]].storage();
-        let rows = storage.scan(Family::Purged, b"residual-tombstones/", None, usize::MAX);
-        let rows = rows.expect("a sound disk").into_iter();
-        rows.filter(|(row, _)| row.starts_with(b"residual-tombstones/"))
+        storage
+            .scan(Family::Purged, b"residual-tombstones/", None, usize::MAX)
+            .expect("a sound disk")
+            .into_iter()
+            .filter(|(row, _)| row.starts_with(b"residual-tombstones/"))
             .count()
     };
     let mut most = 0;
@@ -329,12 +338,12 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
 #[test]
 fn tombstone_gc_sends_removals_with_their_replacements() {
     let (mut c, p, _) = with_roles(Cluster::at_rest(4, with_gc()));
-    let old = record_with(&[(foreign(1), "old")], &[]);
+    let old = record_with(&[(foreign_dot(1), "old")], &[]);
     c.store_record_on(p, KEY, &old);
-    let new = record_with(&[(foreign(2), "new")], &[foreign(1)]);
+    let new = record_with(&[(foreign_dot(2), "new")], &[foreign_dot(1)]);
     c.store_record(p[0], KEY, &new);
     c.run_for(5 * SECOND);
-    let kept = record_with(&[(foreign(2), "new")], &[]);
+    let kept = record_with(&[(foreign_dot(2), "new")], &[]);
     assert!(c.all_have(&p, KEY, &kept));
 }
 
@@ -351,8 +360,8 @@ fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
     c.input(p[1], Input::DiskFailed("the disk failed".to_owned()));
     let read = c.submit(p[0], get(KEY).with(r(3)));
     c.settle();
-    assert_eq!(c.counted(p[0], "FallbackRead"), 1);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.event_count(p[0], "FallbackRead"), 1);
+    assert_eq!(c.returned_values(read), ["v"]);
 }
 
 /// Runs a cluster in which every message takes 110 ms, so that a round trip takes 220 ms. `wire`
@@ -385,11 +394,12 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
     let mut c = Cluster::with_partitions(&["europe", "asia", "america"], 64, limits);
     c.quietly(|c| {
         c.run_for(2 * SECOND);
-        let (mut wire, mut deleted) = (VecDeque::new(), 0);
+        let mut wire = VecDeque::new();
+        let mut deleted = 0;
         for _ in 0..12 * 50 {
             for _ in 0..DELETES_PER_SECOND / 50 {
                 deleted += 1;
-                let removed = record_with(&[], &[foreign(deleted)]);
+                let removed = record_with(&[], &[foreign_dot(deleted)]);
                 c.store_record_on(0..3, &format!("key-{deleted}"), &removed);
             }
             run_between_regions(c, &mut wire, SECOND / 50);
@@ -411,14 +421,15 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
 #[test]
 fn a_replica_that_is_behind_confirms_earlier_tombstones() {
     let (mut c, p, _) = with_roles(Cluster::at_rest(4, no_maintenance()));
-    let behind = record_with(&[(foreign(2), "b")], &[foreign(1)]);
+    let behind = record_with(&[(foreign_dot(2), "b")], &[foreign_dot(1)]);
     c.store_record(p[2], KEY, &behind);
-    let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(1), foreign(2)]));
+    let asked =
+        MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign_dot(1), foreign_dot(2)]));
     c.inject(p[0], p[2], c.maintenance(u64::MAX, asked));
     c.run_due_steps(p[2]);
     c.sync_one();
     let replies = c.wire.iter().filter_map(Envelope::as_maintenance_reply);
-    let confirmed = [foreign(1)].into_iter().collect::<DotSet>().encode();
+    let confirmed = [foreign_dot(1)].into_iter().collect::<DotSet>().encode();
     let expected = MaintenanceReply::TombstonesConfirmed(vec![confirmed]);
     assert_eq!(replies.collect::<Vec<_>>(), [&expected]);
     assert_eq!(c.record(p[2], KEY), behind);
@@ -426,13 +437,13 @@ fn a_replica_that_is_behind_confirms_earlier_tombstones() {
 
 /// When all passes began together, the nodes were overloaded for one minute of every five.
 #[test]
-fn the_passes_of_the_partitions_are_spread_over_the_interval() {
+fn gc_passes_are_staggered_across_partitions() {
     let limits = Limits {
         tombstone_gc_interval: 8 * SECOND,
         ..no_maintenance()
     };
     let mut c = Cluster::at_rest(3, limits);
-    let tombstone = |i| record_with(&[], &[foreign(i)]);
+    let tombstone = |i| record_with(&[], &[foreign_dot(i)]);
     for (i, at) in (1..100).flat_map(|i| [(i, 0), (i, 1), (i, 2)]) {
         c.store_record(at, &format!("key-{i}"), &tombstone(i));
     }

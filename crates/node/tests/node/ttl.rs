@@ -18,7 +18,7 @@ fn keeping() -> Cluster {
 fn an_expired_value_is_hidden_first_and_deleted_later() {
     let mut c = Cluster::collecting(3);
     let ends = c.now_ms() + 60_000;
-    c.store(0, lasting_ttl(put("k", "v")));
+    c.store(0, with_test_ttl(put("k", "v")));
     c.advance_clocks(TTL - SECOND);
     assert_eq!(c.call(1, get("k")).siblings()[0].expires_ms, Some(ends));
     assert_eq!(c.page(0, list("", 100)).keys, ["k"]);
@@ -34,10 +34,10 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
 
     c.advance_clocks(SKEW);
     c.run_for(2 * SECOND);
-    assert_says(&c.log, "counts ExpiredHidden");
+    assert_contains(&c.log, "counts ExpiredHidden");
     for at in 0..3 {
-        assert_eq!(c.counted(at, "ExpiredDropped"), 1);
-        assert!(c.has_nothing(at, "k"), "without a trace");
+        assert_eq!(c.event_count(at, "ExpiredDropped"), 1);
+        assert!(c.has_no_record(at, "k"), "without a trace");
         assert_eq!(c.rows(at, Family::Expiries), 0);
     }
 }
@@ -48,8 +48,8 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
 fn an_expired_value_is_kept_while_one_primary_is_down() {
     let mut c = Cluster::collecting(3);
     let large = "v".repeat(1_000);
-    c.store(0, lasting_ttl(put("k", &large)).with(w(3)));
-    c.store(0, lasting_ttl(put("k2", "v")).with(w(3)));
+    c.store(0, with_test_ttl(put("k", &large)).with(w(3)));
+    c.store(0, with_test_ttl(put("k2", "v")).with(w(3)));
     c.disconnect(2);
     c.advance_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
@@ -72,9 +72,9 @@ fn an_expired_value_is_kept_while_one_primary_is_down() {
 #[test]
 fn expired_siblings_are_deleted_even_if_one_replica_lacks_one() {
     let mut c = Cluster::collecting(3);
-    c.store(0, lasting_ttl(put("k", "a")).with(w(3)));
+    c.store(0, with_test_ttl(put("k", "a")).with(w(3)));
     c.disconnect(2);
-    c.store(0, lasting_ttl(put("k", "b").keeping_all()));
+    c.store(0, with_test_ttl(put("k", "b").with_empty_context()));
     assert_eq!(c.record(0, "k").live().len(), 2);
     assert_eq!(c.record(2, "k").live().len(), 1);
     c.advance_clocks(TTL + SKEW);
@@ -89,7 +89,7 @@ fn expired_siblings_are_deleted_even_if_one_replica_lacks_one() {
 #[test]
 fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
     let mut c = Cluster::collecting(2);
-    c.store(0, lasting_ttl(put("k", "v")).with(w(2)));
+    c.store(0, with_test_ttl(put("k", "v")).with(w(2)));
     c.disconnect(1);
     c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
@@ -111,7 +111,7 @@ fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
     c.run_for(2 * SECOND);
     c.advance_clocks(SECOND);
     c.run_for(60 * SECOND);
-    assert!((0..2).all(|at| c.has_nothing(at, "k")));
+    assert!((0..2).all(|at| c.has_no_record(at, "k")));
 }
 
 /// The removal of an earlier value and an expired value wait for the same replica.
@@ -120,7 +120,7 @@ fn an_expired_value_is_deleted_after_the_tombstones_of_its_key() {
     let mut c = Cluster::collecting(3);
     c.store(0, put("k", "first").with(w(3)));
     c.disconnect(2);
-    c.store(0, lasting_ttl(put("k", "second")));
+    c.store(0, with_test_ttl(put("k", "second")));
     c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     assert!(!c.record(0, "k").tombstones().is_empty());
@@ -136,7 +136,9 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
     let context = c.call(0, put("k", "old").with(w(3))).context();
     c.submit(
         0,
-        lasting_ttl(put("k", "v")).having_seen(&context).with(w(2)),
+        with_test_ttl(put("k", "v"))
+            .with_context(&context)
+            .with(w(2)),
     );
     c.sync(0);
     c.replicate(0, 1);
@@ -148,7 +150,7 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
     assert_eq!(c.read(2, get("k").with(r(3))), [""; 0]);
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        assert!(c.has_nothing(at, "k"), "n{at}");
+        assert!(c.has_no_record(at, "k"), "n{at}");
         assert_eq!(c.rows(at, Family::Expiries), 0);
     }
 }
@@ -169,12 +171,12 @@ fn read_repair_neither_extends_nor_restores_expired_values() {
     let stays = |e: &Envelope| is_purge(e) && e.to != 1;
     c.run_without(2 * SECOND, stays);
     for coordinator in 0..3 {
-        assert!(c.has_nothing(1, "k"));
+        assert!(c.has_no_record(1, "k"));
         let read = c.submit(coordinator, get("k").with(r(3)));
         c.settle_without(stays);
-        assert_eq!(c.shown(read), [""; 0]);
+        assert_eq!(c.returned_values(read), [""; 0]);
     }
-    let has_value = |c: &Cluster| (0..3).filter(|at| !c.has_nothing(*at, "k")).count();
+    let has_value = |c: &Cluster| (0..3).filter(|at| !c.has_no_record(*at, "k")).count();
     assert!(has_value(&c) > 0, "the purge has not reached the others");
     c.run_for(5 * SECOND);
     assert_eq!(has_value(&c), 0);
@@ -191,7 +193,7 @@ fn read_repair_neither_extends_nor_restores_expired_values() {
 fn a_put_over_an_expired_value_removes_it() {
     for condition in [None, Some(Condition::Absent)] {
         let mut c = keeping();
-        c.store(0, lasting_ttl(put("k", "first")).with(w(3)));
+        c.store(0, with_test_ttl(put("k", "first")).with(w(3)));
         let create = || put("k", "second").on_condition(Condition::Absent);
         assert_matches!(c.rejected(1, create()), Rejection::ConditionFailed(_));
         c.advance_clocks(TTL);
@@ -215,12 +217,12 @@ fn a_put_over_an_expired_value_removes_it() {
 #[test]
 fn a_value_expires_despite_a_restart() {
     let mut c = Cluster::collecting(3);
-    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.store(0, with_test_ttl(put("k", "v")).with(w(3)));
     c.store(0, put("stays", "v").with(w(3)));
     c.reboot(0);
     // The node does not know the time after its restart. So no value expires, and puts with a TTL
     // are rejected.
-    let rejected = c.rejected(0, lasting_ttl(put("k", "w")));
+    let rejected = c.rejected(0, with_test_ttl(put("k", "w")));
     assert_eq!(rejected, Rejection::Overloaded);
     c.advance_clocks(TTL);
     c.run_for(SECOND);
@@ -229,7 +231,7 @@ fn a_value_expires_despite_a_restart() {
     c.advance_clocks(SKEW);
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        assert!(c.has_nothing(at, "k"), "n{at}");
+        assert!(c.has_no_record(at, "k"), "n{at}");
         assert_eq!(c.rows(at, Family::Expiries), 0);
     }
     assert_eq!(c.read(0, get("stays").with(r(3))), ["v"]);
@@ -238,16 +240,16 @@ fn a_value_expires_despite_a_restart() {
 #[test]
 fn the_context_of_an_expired_value_removes_no_other_value() {
     let mut c = Cluster::collecting(3);
-    let first = c.call(0, lasting_ttl(put("k", "first")).with(w(3)));
+    let first = c.call(0, with_test_ttl(put("k", "first")).with(w(3)));
     let context = first.context();
     let late = c.record(2, "k");
     c.advance_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
-    assert!(c.has_nothing(2, "k"));
+    assert!(c.has_no_record(2, "k"));
     c.store(1, put("k", "second").with(w(3)));
     // The client of this put had read the value that has been deleted since. So the put replaces
     // only that value, and becomes a sibling of the new one.
-    c.store(2, put("k", "third").having_seen(&context).with(w(3)));
+    c.store(2, put("k", "third").with_context(&context).with(w(3)));
     assert_eq!(sorted(c.read(0, get("k").with(r(3)))), ["second", "third"]);
     // A late copy of the expired value is rejected.
     c.store_record(2, "k", &late);
@@ -258,17 +260,21 @@ fn the_context_of_an_expired_value_removes_no_other_value() {
 fn the_context_of_a_response_covers_only_visible_values() {
     let mut c = keeping();
     c.store(0, put("k", "stays").with(w(3)));
-    c.store(0, lasting_ttl(put("k", "ends").keeping_all()).with(w(3)));
+    c.store(
+        0,
+        with_test_ttl(put("k", "ends").with_empty_context()).with(w(3)),
+    );
     assert_eq!(c.read(0, get("k").with(r(3))).len(), 2);
     c.advance_clocks(TTL);
     let (response, explanation) = c.call(1, get("k").explained()).explained();
-    let (siblings, context) = (response.siblings(), response.context());
+    let siblings = response.siblings();
+    let context = response.context();
     assert_eq!(siblings.len(), 1);
     assert_eq!(explanation.siblings.len(), 1, "{explanation:?}");
     assert!(explanation.siblings[0].contains("expired at 2030-03-17T"));
     // The context covers only the value that was shown (rule R8). A delete with this context does
     // not remove the hidden one.
-    c.store(0, delete("k").having_seen(&context).with(w(3)));
+    c.store(0, delete("k").with_context(&context).with(w(3)));
     assert_eq!(c.record(0, "k").live().len(), 1);
     assert_eq!(c.call(0, get("k")), absent());
     // A delete without a context removes all values.
@@ -278,7 +284,7 @@ fn the_context_of_a_response_covers_only_visible_values() {
 }
 
 #[test]
-fn puts_without_a_ttl_get_that_of_the_bucket() {
+fn puts_without_a_ttl_use_the_bucket_default() {
     let mut c = keeping();
     let set = |ttl| {
         let changes = properties(|p| p.ttl = Some(ttl));
@@ -288,10 +294,10 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
     let made = c.call(0, set(ExpirySpec::Ms(30_000)));
     assert_eq!(made.bucket().ttl_ms, Some(30_000));
     c.store(0, put("bucket-s", "v"));
-    c.store(0, lasting_ttl(put("own", "v")));
-    c.store(0, lasting(put("none", "v"), ExpirySpec::Unlimited));
+    c.store(0, with_test_ttl(put("own", "v")));
+    c.store(0, with_expiry(put("none", "v"), ExpirySpec::Unlimited));
     let until = ExpirySpec::Until(NOON + 5_000);
-    c.store(0, lasting(put("until", "v"), until));
+    c.store(0, with_expiry(put("until", "v"), until));
     assert_eq!(expires(&mut c, "bucket-s"), Some(NOON + 30_000));
     assert_eq!(expires(&mut c, "own"), Some(NOON + 60_000));
     assert_eq!(expires(&mut c, "none"), None);
@@ -302,7 +308,7 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
         ExpirySpec::Until(NOON),
         ExpirySpec::Until(u64::MAX),
     ] {
-        let rejected = c.rejected(0, lasting(put("k", "v"), impossible));
+        let rejected = c.rejected(0, with_expiry(put("k", "v"), impossible));
         assert_matches!(rejected, Rejection::InvalidArgument(_));
     }
     for impossible in [ExpirySpec::Ms(999), ExpirySpec::Until(NOON + 30_000)] {
@@ -356,7 +362,7 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
 #[test]
 fn a_dropped_bucket_leaves_no_rows_in_the_expiry_index() {
     let mut c = keeping().comparing_tables();
-    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.store(0, with_test_ttl(put("k", "v")).with(w(3)));
     c.call(0, drop_bucket());
     c.run_in_steps(100 * MS, MS);
     for at in 0..3 {
@@ -375,7 +381,7 @@ fn expired_values_do_not_count_for_the_sibling_limit() {
     c.set_clocks(0);
     // There are no reads, and each value expires before the next put.
     for i in 0..20 {
-        c.store(i % 3, lasting_ttl(put("k", "v")).with(w(3)));
+        c.store(i % 3, with_test_ttl(put("k", "v")).with(w(3)));
         c.advance_clocks(TTL);
     }
     assert_eq!(c.record(0, "k").live().len(), 1);

@@ -20,7 +20,7 @@ fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
     let (mut c, p, f) = with_roles(with_few_siblings(4));
     let seen = c.call(p[0], put(KEY, "old").with(w(3))).context();
     c.disconnect(p[2]);
-    let ends = lasting_ttl(put(KEY, "v")).having_seen(&seen).with(w(3));
+    let ends = with_test_ttl(put(KEY, "v")).with_context(&seen).with(w(3));
     c.store(p[0], ends);
     assert_eq!(c.hints(f[0]), 1);
 
@@ -31,7 +31,7 @@ fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
     c.run_for(10 * SECOND);
     assert_eq!(c.all_hints(), 0);
     for at in p {
-        assert!(c.has_nothing(at, KEY), "neither it nor what it replaced");
+        assert!(c.has_no_record(at, KEY), "neither it nor what it replaced");
         assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
@@ -41,7 +41,7 @@ fn a_hint_keeps_the_expiry_of_its_value() {
     let (mut c, p, f) = with_roles(with_few_siblings(4));
     c.disconnect(p[2]);
     let given = c.now_ms() + TTL.as_millis() as u64;
-    c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
+    c.store(p[0], with_test_ttl(put(KEY, "v")).with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
     c.advance_clocks(TTL / 2);
     c.reconnect(p[2]);
@@ -55,7 +55,7 @@ fn a_hint_keeps_the_expiry_of_its_value() {
     c.advance_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in p {
-        assert!(c.has_nothing(at, KEY), "n{at}");
+        assert!(c.has_no_record(at, KEY), "n{at}");
         assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
@@ -67,7 +67,7 @@ fn a_coordinating_fallback_removes_expired_values() {
     let (mut c, p, f) = with_roles(with_few_siblings(5));
     p.iter().for_each(|node| c.disconnect(*node));
     for i in 0..20 {
-        let put = lasting_ttl(put(KEY, "v"));
+        let put = with_test_ttl(put(KEY, "v"));
         assert!(c.call(f[i % 2], put).is_written(), "put {i}");
         c.advance_clocks(TTL);
         let get = get(KEY).with(r(2).pr(0));
@@ -81,12 +81,12 @@ fn a_coordinating_fallback_removes_expired_values() {
     }
 
     p.iter().for_each(|node| c.reconnect(*node));
-    c.run_a_while();
+    c.run_for_handoff();
     // The sweep begins when the driver reports the time.
     c.advance_clocks(SKEW);
     c.run_for(10 * SECOND);
     assert_eq!(c.all_hints(), 0);
     for at in p {
-        assert!(c.has_nothing(at, KEY), "n{at}");
+        assert!(c.has_no_record(at, KEY), "n{at}");
     }
 }

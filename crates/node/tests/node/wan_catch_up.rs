@@ -11,7 +11,7 @@ fn regions_catch_up_despite_high_latency() {
     let keys: Vec<String> = (0..512).map(|i| format!("key-{i}")).collect();
     for (i, key) in keys.iter().enumerate() {
         for at in 0..3 {
-            let record = record_with(&[(foreign(i as u64 + 1), &value)], &[]);
+            let record = record_with(&[(foreign_dot(i as u64 + 1), &value)], &[]);
             d.c.store_record(at, key, &record);
         }
     }

@@ -21,7 +21,7 @@ fn bring_back_primaries(c: &mut Cluster) {
     for primary in c.primaries(KEY) {
         c.reconnect(primary);
     }
-    c.run_a_while();
+    c.run_for_handoff();
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn fallbacks_alone_do_not_report_a_key_as_absent() {
 
     let context = c.store(at, put(KEY, "new")).context();
     assert_eq!(c.read(at, get(KEY)), ["new"]);
-    c.change(at, delete(KEY).having_seen(&context));
+    c.change(at, delete(KEY).with_context(&context));
     assert_unavailable(&c.rejected(at, get(KEY)), 1, 0);
 }
 
@@ -57,7 +57,7 @@ fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
 }
 
 #[test]
-fn fallbacks_alone_count_but_check_no_bound() {
+fn fallbacks_alone_accept_increments_but_not_bounded_ones() {
     let mut c = Cluster::of_kind(5, BucketKind::Counter);
     let at = lose_primaries(&mut c, increment(5));
     c.change(at, increment(1));
@@ -175,17 +175,17 @@ fn a_restored_replica_checks_no_condition_against_a_deleted_value() {
 fn a_restored_replica_sends_no_tombstone_of_an_unconfirmed_value() {
     let mut c = Cluster::expiring_with(3, BucketKind::MultiValue, purging_overwrites(with_gc()));
     let at = restore_between(&mut c, put(KEY, "first"), put(KEY, "second"));
-    let unconfirmed = record_with(&[(foreign(2), "unconfirmed")], &[foreign(1)]);
+    let unconfirmed = record_with(&[(foreign_dot(2), "unconfirmed")], &[foreign_dot(1)]);
     c.store_record(at, KEY, &unconfirmed);
-    assert!(c.record(at, KEY).tombstones().contains(foreign(1)));
+    assert!(c.record(at, KEY).tombstones().contains(foreign_dot(1)));
     call_during_recovery(&mut c, at, true, expire(ExpirySpec::Ms(ms(HOUR))));
     let other = c.record((at + 1) % 3, KEY);
     assert!(other.ends().any(|(_, end)| end.is_some()));
-    assert!(other.find(foreign(2)).is_some() || !other.tombstones().contains(foreign(1)));
+    assert!(other.find(foreign_dot(2)).is_some() || !other.tombstones().contains(foreign_dot(1)));
 }
 
 #[test]
-fn increments_go_on_while_one_primary_is_down_and_another_recovers() {
+fn increments_continue_while_one_primary_is_down_and_another_recovers() {
     let mut c = Cluster::expiring(5, BucketKind::Redis);
     restore_between(&mut c, run(KEY, "INCR"), run(KEY, "INCR"));
     let [recovering, complete, down] = c.primaries(KEY);

@@ -145,7 +145,7 @@ fn read_modify_writes() {
             client.call(put(KEY, "v"));
         }
         let found = client.call(get(KEY));
-        let update = put(KEY, "v").having_seen(&found.context());
+        let update = put(KEY, "v").with_context(&found.context());
         client.call(update.on_condition(Condition::Dots(found.dots())));
     });
 }

@@ -21,7 +21,8 @@ struct Listener(LongPoll);
 
 impl Node {
     fn new(run: u64) -> Node {
-        let (backlogs, now) = (BacklogTable::new(run, MEMORY), Duration::ZERO);
+        let backlogs = BacklogTable::new(run, MEMORY);
+        let now = Duration::ZERO;
         Node { backlogs, now }
     }
 
@@ -88,14 +89,17 @@ fn texts(notifications: &Notifications) -> Vec<String> {
         Notification::Message { payload, .. } => format!("{bucket}:{}", payload.escape_ascii()),
         other => panic!("{other:?}"),
     };
-    let runs = notifications.items.iter();
-    let texts = runs.flat_map(|(bucket, items)| items.iter().map(move |item| text(bucket, item)));
+    let texts = notifications
+        .items
+        .iter()
+        .flat_map(|(bucket, items)| items.iter().map(move |item| text(bucket, item)));
     texts.collect()
 }
 
 #[test]
 fn a_poll_waits_for_at_most_three_seconds_without_a_gap() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Changes, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Changes, &["a"]);
     listener.0.wait_ms = u32::MAX;
     listener.poll(&mut node);
     for _ in 0..2 {
@@ -107,7 +111,8 @@ fn a_poll_waits_for_at_most_three_seconds_without_a_gap() {
 
 #[test]
 fn a_poll_waits_for_notifications_of_its_buckets_or_for_a_second() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     assert!(listener.poll(&mut node).gaps.is_empty());
     listener.submit(&mut node);
     assert_eq!(node.publish("other", "x"), Response::Appended(0));
@@ -123,7 +128,8 @@ fn a_poll_waits_for_notifications_of_its_buckets_or_for_a_second() {
 
 #[test]
 fn messages_of_several_buckets_keep_their_order() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["b", "a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["b", "a"]);
     listener.poll(&mut node);
     for (bucket, text) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("a", "5")] {
         node.publish(bucket, text);
@@ -136,7 +142,8 @@ fn messages_of_several_buckets_keep_their_order() {
 
 #[test]
 fn a_large_backlog_comes_in_several_responses_and_each_message_once() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     node.backlogs = BacklogTable::new(1, 8 * MEMORY);
     listener.poll(&mut node);
     let sent: Vec<String> = (0..30).map(|n| format!("{n:0>50000}").repeat(2)).collect();
@@ -151,10 +158,8 @@ fn a_large_backlog_comes_in_several_responses_and_each_message_once() {
 
 #[test]
 fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
-    let (mut node, mut listener) = (
-        Node::new(1),
-        Listener::new(Topic::Messages, &["busy", "quiet"]),
-    );
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["busy", "quiet"]);
     listener.poll(&mut node);
     node.publish("quiet", "kept");
     for _ in 0..1_000 {
@@ -174,7 +179,8 @@ fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
 
 #[test]
 fn a_listener_that_was_cut_off_gets_the_messages_of_a_minute() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     listener.poll(&mut node);
     node.publish("a", "in time");
     node.wait(59);
@@ -192,7 +198,8 @@ fn a_listener_that_was_cut_off_gets_the_messages_of_a_minute() {
 
 #[test]
 fn a_listener_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     node.publish("a", "before");
     node.wait(10);
     node.publish("a", "after");
@@ -203,7 +210,8 @@ fn a_listener_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen(
 
 #[test]
 fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     listener.poll(&mut node);
     node.publish("a", "last");
     node.backlogs.set_closed(true);
@@ -235,7 +243,8 @@ fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
 
 #[test]
 fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     listener.poll(&mut node);
     node.backlogs.set_closed(true);
     for _ in 0..3 {
@@ -250,7 +259,8 @@ fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
 #[test]
 fn the_responses_of_one_iteration_are_bounded_however_many_polls_wait() {
     let first_iteration = |polls| {
-        let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+        let mut node = Node::new(1);
+        let mut listener = Listener::new(Topic::Messages, &["a"]);
         listener.poll(&mut node);
         node.publish("a", &"x".repeat(MEMORY / 4));
         (0..polls).for_each(|_| listener.submit(&mut node));
@@ -263,8 +273,9 @@ fn the_responses_of_one_iteration_are_bounded_however_many_polls_wait() {
 
 #[test]
 fn changes_are_recorded_only_while_there_is_a_listener() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Changes, &["a"]));
-    let listened = |node: &mut Node| node.backlogs.take_listened().map(|all| all.count());
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Changes, &["a"]);
+    let listened = |node: &mut Node| node.backlogs.take_watched_buckets().map(|all| all.count());
     assert_eq!(listened(&mut node), None);
     assert_eq!(
         listener.poll(&mut node).gaps,
@@ -308,7 +319,9 @@ fn hostile_polls_are_rejected_or_harmless() {
     assert_eq!(rejected.count(), 5_000 - 4_096);
 
     let mut listener = Listener::new(Topic::Messages, &["a"]);
-    let (run, next, is_end) = (1, u64::MAX, true);
+    let run = 1;
+    let next = u64::MAX;
+    let is_end = true;
     (listener.0.position, listener.0.age_ms) = (Some(NotifyCursor { run, next, is_end }), u64::MAX);
     listener.submit(&mut node);
     assert!(texts(&listener.take(node.wait(1))).is_empty());
@@ -351,14 +364,16 @@ fn a_credential_gets_a_share_of_backlogs_polls_and_listeners() {
 }
 
 fn append(bucket: &str, bytes: usize) -> NotifyAction {
-    let (channel, payload) = (Bytes::new(), Bytes::from(vec![b'x'; bytes]));
+    let channel = Bytes::new();
+    let payload = Bytes::from(vec![b'x'; bytes]);
     let message = Notification::Message { channel, payload };
     NotifyAction::Append(bucket.to_owned(), message)
 }
 
 #[test]
 fn many_small_backlogs_of_one_credential_do_not_evict_those_of_another() {
-    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["shop"]));
+    let mut node = Node::new(1);
+    let mut listener = Listener::new(Topic::Messages, &["shop"]);
     listener.poll(&mut node);
     node.publish("shop", &"x".repeat(MEMORY / 8));
     for number in 0..200 {

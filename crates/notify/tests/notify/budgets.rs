@@ -30,7 +30,8 @@ impl Budget for Client {
     }
 
     fn admit(&self) -> bool {
-        let (order, take) = (Ordering::Relaxed, |left: usize| left.checked_sub(1));
+        let order = Ordering::Relaxed;
+        let take = |left: usize| left.checked_sub(1);
         self.requests.fetch_update(order, order, take).is_ok()
     }
 
@@ -61,7 +62,8 @@ fn watches() -> Arc<WatchRegistry> {
             value: Value::new(vec![0; VALUE_BYTES]),
             expires_ms: None,
         };
-        let (siblings, context) = (vec![value], Bytes::new());
+        let siblings = vec![value];
+        let context = Bytes::new();
         let found = KeyResponse::Found(KeyContent::Values { siblings, context }).into();
         match (request, header.session) {
             (Request::Get(_), None) => found,
@@ -89,7 +91,8 @@ async fn a_client_without_memory_ends_only_its_own_watch() {
 #[tokio::test]
 async fn a_watcher_reads_only_within_the_rates_of_one_of_its_clients() {
     let watches = watches();
-    let (throttled, other) = (Client::new(usize::MAX, 0), Client::new(usize::MAX, 100));
+    let throttled = Client::new(usize::MAX, 0);
+    let other = Client::new(usize::MAX, 100);
     let mut watch = throttled.watch(&watches);
     assert!(
         timeout(Duration::from_millis(100), watch.next())
@@ -105,9 +108,11 @@ async fn a_watcher_reads_only_within_the_rates_of_one_of_its_clients() {
 
 #[tokio::test]
 async fn many_tasks_with_one_throttle_get_one_time_slice_in_each_round() {
-    let (throttle, done) = (Arc::new(Throttle::default()), Arc::new(AtomicUsize::new(0)));
+    let throttle = Arc::new(Throttle::default());
+    let done = Arc::new(AtomicUsize::new(0));
     for _ in 0..500 {
-        let (throttle, done) = (Arc::clone(&throttle), Arc::clone(&done));
+        let throttle = Arc::clone(&throttle);
+        let done = Arc::clone(&done);
         tokio::spawn(async move {
             throttle.admit(VALUE_BYTES).await;
             done.fetch_add(1, Ordering::Relaxed);

@@ -27,7 +27,8 @@ impl Store {
             value: Value::new(number.to_string()),
             expires_ms: self.expires_ms,
         };
-        let (siblings, context) = (vec![value], Bytes::new());
+        let siblings = vec![value];
+        let context = Bytes::new();
         KeyContent::Values { siblings, context }
     }
 
@@ -50,8 +51,10 @@ impl Store {
                 }
             }
             Request::List(list) => {
-                let all = self.values.iter();
-                let all = all.filter(|(key, _)| key.starts_with(&list.prefix));
+                let all = self
+                    .values
+                    .iter()
+                    .filter(|(key, _)| key.starts_with(&list.prefix));
                 let rest = all.filter(|(key, _)| Some(*key) > list.after.as_ref());
                 let page: Vec<_> = rest.take(list.limit as usize).collect();
                 let last = page.get(list.limit as usize - 1);
@@ -80,7 +83,8 @@ impl WatcherFixture {
         let mut store = Store::default();
         let values = values.iter().map(|&(key, number)| (key.to_owned(), number));
         store.values.extend(values);
-        let (mut watcher, now) = (Watcher::new("b".to_owned(), target), Duration::ZERO);
+        let mut watcher = Watcher::new("b".to_owned(), target);
+        let now = Duration::ZERO;
         let cursor = Cursor::new(&mut watcher, now);
         WatcherFixture {
             store,

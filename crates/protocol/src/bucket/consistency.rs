@@ -20,7 +20,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// Its name, as users write it.
+    /// Returns the user-facing name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -39,10 +39,10 @@ impl Consistency {
 impl std::str::FromStr for Consistency {
     type Err = String;
 
-    /// Parses the name that users write.
+    /// Parses a user-facing name.
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Consistency::Eventual, Consistency::Linearizable];
-        let known = all.into_iter().find(|one| one.name() == text);
+        let known = all.into_iter().find(|model| model.name() == text);
         known.ok_or_else(|| {
             format!("invalid consistency '{text}': expected eventual or linearizable")
         })

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::expiry::{ExpirySpec, TtlError, ttl_text};
+use crate::expiry::{ExpirySpec, TtlError, format_ttl};
 use crate::ids::BucketId;
 use crate::quorum::Quorum;
 
@@ -36,12 +36,12 @@ pub use updates::{PropertyUpdates, UpdateStamp};
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
 pub const BUCKETS_MAX: usize = 10_000;
 /// The maximum number of entries that match the buckets of one limited credential (see
-/// [`Principal::buckets`](crate::Principal::buckets)). So one client cannot use up the whole table.
+/// [`Principal::buckets`](crate::Principal::buckets)), so that one client cannot fill the table.
 pub const LIMITED_BUCKETS_MAX: usize = BUCKETS_MAX / 10;
-/// The prefix of the names of buckets in which the cluster stores its own data.
+/// The name prefix of the buckets that are reserved for the cluster's own data.
 pub const RESERVED_PREFIX: &str = "quorate.";
-/// The bucket in which the cluster stores the staged changes of its layout, and its credentials. It
-/// is the only reserved bucket in use.
+/// The bucket that stores staged layout changes and credentials. It is the only reserved bucket in
+/// use.
 pub const CLUSTER_BUCKET: &str = "quorate.cluster";
 /// The maximum number of regions in a bucket's properties.
 pub const REGIONS_MAX: usize = 64;
@@ -49,11 +49,11 @@ pub const REGIONS_MAX: usize = 64;
 /// and must fit into an HTTP header.
 pub const SIBLINGS_SETTING_MAX: u32 = 128;
 
-/// The longest separator of groups, in bytes.
+/// The maximum length of a `group_by` separator, in bytes.
 pub const GROUP_BY_BYTES_MAX: usize = 16;
 
-/// Whether the name of a bucket matches a pattern. A pattern is the name of a bucket, or the
-/// beginning of names followed by `*`.
+/// Whether a bucket name matches a pattern, which is either an exact name or a prefix followed by
+/// `*`.
 #[must_use]
 pub fn matches_bucket_pattern(pattern: &str, bucket: &str) -> bool {
     match pattern.strip_suffix('*') {
@@ -91,7 +91,7 @@ pub enum BucketKind {
 }
 
 impl BucketKind {
-    /// Every kind.
+    /// All bucket kinds.
     pub const ALL: [BucketKind; 6] = [
         BucketKind::MultiValue,
         BucketKind::Lww,
@@ -101,7 +101,7 @@ impl BucketKind {
         BucketKind::Redis,
     ];
 
-    /// Its name, as users write it.
+    /// Returns the user-facing name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -114,8 +114,8 @@ impl BucketKind {
         }
     }
 
-    /// Its label in the hash that selects a bucket's generation. Bucket ids depend on the labels,
-    /// so they never change.
+    /// Returns the label for the hash that selects a bucket's generation. Bucket ids depend on the
+    /// labels, so they must never change.
     #[must_use]
     pub fn hash_label(self) -> &'static str {
         match self {
@@ -124,7 +124,7 @@ impl BucketKind {
         }
     }
 
-    /// Whether clients change its values by operations instead of puts.
+    /// Whether values of this kind are CRDTs, which clients update with operations instead of puts.
     #[must_use]
     pub fn is_crdt(self) -> bool {
         matches!(
@@ -137,7 +137,7 @@ impl BucketKind {
 impl std::str::FromStr for BucketKind {
     type Err = String;
 
-    /// Parses the name that users write.
+    /// Parses a user-facing name.
     fn from_str(text: &str) -> Result<Self, String> {
         let known = BucketKind::ALL.into_iter().find(|kind| kind.name() == text);
         known.ok_or_else(|| {
@@ -181,14 +181,14 @@ pub struct Properties {
     pub ttl_ms: Option<u64>,
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
     pub sloppy: Option<bool>,
-    /// Whether conditions hold within a region, and not in the whole cluster. See
+    /// Whether conditional writes are serialized per region instead of cluster-wide. See
     /// [`BucketDescription::local_conditions`].
     pub local_conditions: bool,
     /// The key group separator. Fixed at creation.
     pub group_by: Option<String>,
     /// The consistency model. Fixed at creation.
     pub consistency: Consistency,
-    /// The name of its [`Keyspace`], if a client has given one. Fixed at creation.
+    /// The name of its [`Keyspace`], if the client specified one. Fixed at creation.
     pub keyspace_name: Option<String>,
     /// The salt of its [`Keyspace`]. Fixed at creation.
     pub keyspace_salt: u16,
@@ -200,10 +200,11 @@ impl Properties {
     /// # Errors
     /// As [`Keyspace::new`].
     pub fn keyspace(&self, default_n: u8) -> Result<Keyspace, LayoutError> {
-        let set = Keyspace::new(self.n.unwrap_or(default_n), self.regions.clone())?;
-        let mut set = set.named(self.keyspace_name.as_deref())?;
-        (set.is_linearizable, set.salt) = (self.consistency.is_linearizable(), self.keyspace_salt);
-        Ok(set)
+        let mut keyspace = Keyspace::new(self.n.unwrap_or(default_n), self.regions.clone())?
+            .named(self.keyspace_name.as_deref())?;
+        keyspace.is_linearizable = self.consistency.is_linearizable();
+        keyspace.salt = self.keyspace_salt;
+        Ok(keyspace)
     }
 
     /// The default quorums of the bucket, each with the name of its property.
@@ -223,11 +224,11 @@ impl Properties {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketEntry {
-    /// The generation: starts at 0. A drop increases it, and a creation may. The greater
-    /// generation wins in a merge. It is part of every record's key (rule R11).
+    /// The generation, starting at 0. A drop increases it, and a creation may do so too. The
+    /// greater generation wins a merge. It is part of every record's key (rule R11).
     pub generation: u32,
-    /// The number of changes to this generation. Its first change creates the bucket, or is the
-    /// first write to it. 0 for the entry that begins a generation.
+    /// The number of changes to this generation, starting with the bucket's creation or first
+    /// write. 0 for the initial entry of a generation.
     pub version: u64,
     /// The properties at creation; see [`BucketEntry::current_properties`]. `None` if no client
     /// has created the bucket since its last drop, so that it has the defaults.
@@ -235,14 +236,14 @@ pub struct BucketEntry {
     /// The number of [clears](BucketAction::Clear) since the creation. Each adds 1 to the
     /// generation, so the bucket was created in generation `generation - clears`.
     pub clears: u32,
-    /// The bucket's name. It follows the fields above, so that the derived order is the order of
-    /// merging: the greater entry wins.
+    /// The bucket's name. It must follow the fields above, so that the derived order is the merge
+    /// order, in which the greater entry wins.
     pub name: String,
-    /// The earlier generations that nodes keep. `None` if all of them are dropped.
+    /// The earlier generations that nodes retain. `None` if all of them were dropped.
     pub superseded: Option<SupersededGenerations>,
-    /// Whether a client has ever created a bucket of this name explicitly. Drops and merges keep
-    /// it, and it disables automatic creation. An entry with properties and without this flag is a
-    /// Redis database that was created automatically.
+    /// Whether a client has ever created a bucket of this name explicitly. The flag survives drops
+    /// and merges, and disables automatic creation. An entry that has properties but not this flag
+    /// is an automatically created Redis database.
     pub is_explicit: bool,
     /// The updates of `properties` since the creation.
     pub updates: PropertyUpdates,
@@ -276,7 +277,7 @@ impl BucketEntry {
         self.version > 0 || self.properties.is_some()
     }
 
-    /// The keyspace of this generation. `default_n` is the initial `n` of the set `default`.
+    /// The keyspace of this generation. `default_n` is the initial `n` of the `default` keyspace.
     ///
     /// # Errors
     /// As [`Keyspace::new`].
@@ -294,7 +295,7 @@ impl BucketEntry {
         BucketId::new(&self.name, self.generation)
     }
 
-    /// Encodes the entry, as nodes store it.
+    /// Returns the storage encoding.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::to_bytes(self)
@@ -303,13 +304,13 @@ impl BucketEntry {
     /// Decodes an entry.
     ///
     /// # Errors
-    /// A sentence, if the bytes are not an entry.
+    /// Returns an error message if the bytes are not a valid entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         codec::from_bytes(bytes).map_err(|e| format!("invalid bucket table entry: {e}"))
     }
 }
 
-/// A change of a bucket's properties. `None` leaves a property as it is.
+/// Requested changes to a bucket's properties. `None` leaves a property unchanged.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct PropertyChanges {
@@ -320,40 +321,40 @@ pub struct PropertyChanges {
     /// The regions that have replicas. For an existing bucket, they must be the current ones.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
-    /// A new default.
+    /// The new default read quorum.
     pub r: Option<Quorum>,
-    /// A new default.
+    /// The new default write quorum.
     pub w: Option<Quorum>,
-    /// A new default.
+    /// The new default primary read quorum.
     pub pr: Option<Quorum>,
-    /// A new default.
+    /// The new default primary write quorum.
     pub pw: Option<Quorum>,
-    /// A new default.
+    /// The new default durable write quorum.
     pub dw: Option<Quorum>,
-    /// A new limit.
+    /// The new limit on siblings per key.
     pub max_siblings: Option<u32>,
-    /// A new time to live, for values that are put from then on. [`ExpirySpec::Unlimited`] removes
-    /// the bucket's time to live.
+    /// The new default TTL, which applies to subsequent puts. [`ExpirySpec::Unlimited`] removes the
+    /// bucket's TTL.
     pub ttl: Option<ExpirySpec>,
-    /// A new default.
+    /// Whether requests use sloppy quorums by default.
     pub sloppy: Option<bool>,
-    /// Whether conditions hold within a region.
+    /// Whether conditional writes are serialized per region instead of cluster-wide.
     pub local_conditions: Option<bool>,
     /// The key group separator. Empty for a bucket without groups. For an
     /// existing bucket, it must be the current one.
     pub group_by: Option<String>,
     /// The consistency model. For an existing bucket, it must be the current one.
     pub consistency: Option<Consistency>,
-    /// The name of the keyspace. The first bucket with a name creates that set. For an existing
+    /// The keyspace name. The first bucket that uses a name creates that keyspace. For an existing
     /// bucket, it must be the current one.
     pub keyspace: Option<String>,
-    /// Whether an update may be acknowledged without unreachable regions, at the risk of being
-    /// undone by a change there. This is an option of the request, and is not stored. It applies
+    /// Whether an update may be acknowledged while regions are unreachable, at the risk that a
+    /// concurrent change in those regions undoes it. This request option is not stored, and applies
     /// only to a bucket's first generation.
     pub skip_unreachable_regions: bool,
 }
 
-/// The names of the properties, as users write them.
+/// The user-facing names of all bucket properties.
 pub const PROPERTIES: [&str; 15] = [
     "kind",
     "consistency",
@@ -383,23 +384,23 @@ impl PropertyChanges {
         *self == empty
     }
 
-    /// Sets a property by its name from the text that users write: a number, a quorum, regions
-    /// separated by commas, or a duration.
+    /// Sets the property `name` from user input: a number, a quorum, a comma-separated list of
+    /// regions, or a duration.
     ///
     /// # Errors
-    /// A sentence, if there is no such property or if the text is not a valid value.
+    /// Returns an error message if the property is unknown or the value is invalid.
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), String> {
-        let number = |least: u32, most: u32| match text.parse::<u32>() {
-            Ok(number) if (least..=most).contains(&number) => Ok(number),
+        let number = |min: u32, max: u32| match text.parse::<u32>() {
+            Ok(number) if (min..=max).contains(&number) => Ok(number),
             _ => Err(format!(
-                "invalid {name}={text}: expected a number from {least} to {most}"
+                "invalid {name}={text}: expected a number from {min} to {max}"
             )),
         };
         let quorum = || {
             text.parse::<Quorum>()
-                .map_err(|why| format!("{name}: {why}"))
+                .map_err(|error| format!("{name}: {error}"))
         };
-        let truth = || match text {
+        let boolean = || match text {
             "true" => Ok(true),
             "false" => Ok(false),
             _ => Err(format!("invalid {name}={text}: expected true or false")),
@@ -427,12 +428,12 @@ impl PropertyChanges {
             "pw" => self.pw = Some(quorum()?),
             "dw" => self.dw = Some(quorum()?),
             "max_siblings" => self.max_siblings = Some(number(1, SIBLINGS_SETTING_MAX)?),
-            "sloppy" => self.sloppy = Some(truth()?),
-            "local_conditions" => self.local_conditions = Some(truth()?),
+            "sloppy" => self.sloppy = Some(boolean()?),
+            "local_conditions" => self.local_conditions = Some(boolean()?),
             "ttl" => {
-                self.ttl = Some(ExpirySpec::parse(text).map_err(|why| match why {
-                    TtlError::Malformed => format!("invalid ttl={text}: expected {why}"),
-                    TtlError::OutOfBounds => format!("invalid ttl={text}: {why}"),
+                self.ttl = Some(ExpirySpec::parse(text).map_err(|error| match error {
+                    TtlError::Malformed => format!("invalid ttl={text}: expected {error}"),
+                    TtlError::OutOfBounds => format!("invalid ttl={text}: {error}"),
                 })?);
             }
             _ => {
@@ -448,42 +449,42 @@ impl PropertyChanges {
 }
 
 impl BucketDescription {
-    /// Whether its keys can have siblings.
+    /// Whether the bucket's keys can have siblings.
     #[must_use]
     pub fn has_siblings(&self) -> bool {
         self.kind == BucketKind::MultiValue.name() && !self.consistency.is_linearizable()
     }
 
-    /// Whether it was created explicitly, or automatically as a Redis database.
+    /// Whether the bucket was created explicitly, or automatically as a Redis database.
     #[must_use]
     pub fn has_fixed_kind(&self) -> bool {
         self.created || self.kind != BucketKind::default().name()
     }
 
-    /// Whether a backup or an export needs its properties. A bucket that was never created needs
-    /// them if the set `default` was altered.
+    /// Whether a backup or export must include the bucket's properties. This also applies to a
+    /// bucket that was never created, if the `default` keyspace was altered.
     #[must_use]
     pub fn has_own_properties(&self) -> bool {
         self.has_fixed_kind() || self.regions.is_some() || self.n != DEFAULT_REPLICAS
     }
 
-    /// The properties by name, in the form that [`PropertyChanges::set`] reads. Properties without
-    /// a value are left out. Backups and exports contain them, and earlier versions reject unknown
-    /// ones. So add a new property only if it is set.
+    /// Returns the properties by name, in the form that [`PropertyChanges::set`] parses. Unset
+    /// properties are omitted. Backups and exports contain this list and earlier versions reject
+    /// unknown names, so a new property must be listed only when it is set.
     #[must_use]
     pub fn properties(&self) -> Vec<(&'static str, String)> {
-        let mut all = vec![("kind", self.kind.clone()), ("n", self.n.to_string())];
+        let mut properties = vec![("kind", self.kind.clone()), ("n", self.n.to_string())];
         if self.consistency.is_linearizable() {
-            all.push(("consistency", self.consistency.to_string()));
+            properties.push(("consistency", self.consistency.to_string()));
         }
         if let Some(separator) = &self.group_by {
-            all.push(("group_by", separator.clone()));
+            properties.push(("group_by", separator.clone()));
         }
         if is_user_keyspace_name(&self.keyspace) {
-            all.push(("keyspace", self.keyspace.clone()));
+            properties.push(("keyspace", self.keyspace.clone()));
         }
         if let Some(regions) = &self.regions {
-            all.push(("regions", regions.join(",")));
+            properties.push(("regions", regions.join(",")));
         }
         let quorums = [
             ("r", &self.r),
@@ -492,20 +493,20 @@ impl BucketDescription {
             ("pw", &self.pw),
             ("dw", &self.dw),
         ];
-        all.extend(quorums.map(|(name, quorum)| (name, quorum.clone())));
+        properties.extend(quorums.map(|(name, quorum)| (name, quorum.clone())));
         if let Some(ttl) = self.ttl_ms {
-            all.push(("ttl", ttl_text(ttl)));
+            properties.push(("ttl", format_ttl(ttl)));
         }
         if self.has_siblings() {
-            // The cluster's default may be higher than a bucket can set.
+            // The cluster's default may exceed the maximum for a bucket.
             let max_siblings = self.max_siblings.min(SIBLINGS_SETTING_MAX);
-            all.push(("max_siblings", max_siblings.to_string()));
+            properties.push(("max_siblings", max_siblings.to_string()));
         }
-        all.push(("sloppy", self.sloppy.to_string()));
+        properties.push(("sloppy", self.sloppy.to_string()));
         if self.local_conditions {
-            all.push(("local_conditions", true.to_string()));
+            properties.push(("local_conditions", true.to_string()));
         }
-        all
+        properties
     }
 }
 
@@ -599,7 +600,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
             pr: JsonQuorum(&bucket.pr),
             pw: JsonQuorum(&bucket.pw),
             dw: JsonQuorum(&bucket.dw),
-            ttl: bucket.ttl_ms.map(ttl_text),
+            ttl: bucket.ttl_ms.map(format_ttl),
             max_siblings: bucket.has_siblings().then_some(bucket.max_siblings),
             sloppy: bucket.sloppy,
             local_conditions: bucket.local_conditions,
@@ -611,7 +612,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum BucketAction {
-    /// Return its properties.
+    /// Return the bucket's properties.
     Show,
     /// Create the bucket with these properties. Rejected if it was created explicitly before.
     Create(PropertyChanges),
@@ -634,7 +635,7 @@ pub enum BucketAction {
 }
 
 impl BucketAction {
-    /// Whether all data of the bucket is dropped.
+    /// Whether the action drops all data of the bucket.
     #[must_use]
     pub fn drops_data(&self) -> bool {
         matches!(self, BucketAction::Drop | BucketAction::Clear)
@@ -655,25 +656,25 @@ pub struct BucketRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketDescription {
-    /// Its name.
+    /// The bucket name.
     pub name: String,
-    /// The generation: starts at 0. A drop increases it, and a creation may.
+    /// The generation, starting at 0. A drop increases it, and a creation may do so too.
     pub generation: u32,
     /// The number of changes to this generation, including its first use.
     pub version: u64,
     /// Whether a client created it explicitly. If not, it has the default properties, except for
     /// the kind of a Redis database.
     pub created: bool,
-    /// The name of its [`BucketKind`]. It is a text, so that clients can also read the buckets of
-    /// later versions, which may have more kinds.
+    /// The name of its [`BucketKind`]. This is a string so that clients can describe buckets of
+    /// kinds that later versions add.
     pub kind: String,
     /// The replication factor per region.
     pub n: u8,
     /// The regions that have replicas. `None` means all.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
-    /// The number of replicas that must respond to a read, in the words of [`Quorum`]. This and the
-    /// next ones are texts for the same reason as the kind.
+    /// The number of replicas that must respond to a read, formatted as a [`Quorum`]. Like `kind`,
+    /// the quorums are strings for forward compatibility.
     pub r: String,
     /// The number of replicas that must accept a write.
     pub w: String,
@@ -690,19 +691,18 @@ pub struct BucketDescription {
     pub ttl_ms: Option<u64>,
     /// Whether fallbacks may replace unreachable primaries (sloppy quorum).
     pub sloppy: bool,
-    /// Whether conditions hold within a region, and not in the whole cluster. Of several writes
-    /// with the same condition, one succeeds in each region. The first replica of each region then
-    /// checks them, so that no request has to wait for another region.
+    /// Whether conditional writes are serialized per region instead of cluster-wide. The first
+    /// replica in each region then checks conditions, so no request waits for another region. Of
+    /// several writes with the same condition, one can succeed per region.
     pub local_conditions: bool,
-    /// The key group separator. `None` if the bucket has no
-    /// groups.
+    /// The key group separator. `None` if the bucket has no groups.
     pub group_by: Option<String>,
     /// The consistency model.
     pub consistency: Consistency,
-    /// The name of its keyspace. `n`, `regions` and `home` are those of this set in the latest
+    /// The keyspace name. `n`, `regions` and `home` are this keyspace's settings in the latest
     /// layout.
     pub keyspace: String,
-    /// The id of that set.
+    /// The keyspace id.
     #[cfg_attr(test, proptest(strategy = "keyspace()"))]
     pub keyspace_id: KeyspaceId,
     /// The home region, which has the write owners. `None` if the bucket has no replicas.

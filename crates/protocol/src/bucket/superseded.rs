@@ -1,8 +1,8 @@
 //! Superseded bucket generations. A *generation* is one incarnation of a bucket's name, like a
-//! table id in Cassandra. It is superseded if an explicit creation ended it, and not a drop.
+//! table id in Cassandra. It is superseded if an explicit creation, rather than a drop, ended it.
 //!
-//! A write that races with the creation can be acknowledged in such a generation. So nodes keep
-//! its records, and operators can export them under a reserved name (decision 9).
+//! A write that races with the creation can be acknowledged in such a generation, so nodes keep its
+//! records, and operators can export them under a reserved name (decision 9).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::arbitrary::*;
 use crate::bucket::{BucketEntry, Properties, PropertyUpdates};
 
-/// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
+/// The name prefix of superseded generations. Like all `quorate.` names, it is reserved.
 const PREFIX: &str = "quorate.superseded.";
 
 /// The earlier generations of a bucket that were not dropped.
@@ -33,14 +33,16 @@ impl SupersededGenerations {
         format!("{PREFIX}{generation}.{bucket}")
     }
 
-    /// The bucket and the generation in such a name. `None` for any other name.
+    /// Parses the name of a superseded generation into bucket and generation. `None` for any other
+    /// name.
     #[must_use]
     pub fn parse_name(name: &str) -> Option<(&str, u32)> {
         let (generation, bucket) = name.strip_prefix(PREFIX)?.split_once('.')?;
         Some((bucket, generation.parse().ok()?))
     }
 
-    /// The bucket that a name refers to: the name itself, unless it is of a superseded generation.
+    /// Returns the bucket name within the name of a superseded generation. Any other name is
+    /// returned unchanged.
     #[must_use]
     pub fn bucket_of(name: &str) -> &str {
         SupersededGenerations::parse_name(name).map_or(name, |(bucket, _)| bucket)

@@ -40,7 +40,7 @@ pub struct PropertyUpdates {
 }
 
 impl PropertyUpdates {
-    /// Creates the update of the properties that `changes` names to their values in `result`.
+    /// Creates an update that sets each property named in `changes` to its value in `result`.
     #[must_use]
     pub fn new(stamp: UpdateStamp, changes: &PropertyChanges, result: &Properties) -> Self {
         PropertyUpdates {

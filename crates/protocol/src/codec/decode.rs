@@ -1,13 +1,13 @@
-//! Wraps the deserializer of `rmp-serde`, to accept more or fewer fields at the end of a structure.
+//! Wraps the `rmp-serde` deserializer to accept extra or missing trailing struct fields.
 
 use std::fmt;
 
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, IntoDeserializer, Visitor};
 
-/// A list reserves memory for at most this many elements, because its length may be false.
+/// Caps the preallocated capacity of a list, because its encoded length is untrusted.
 const RESERVED_ELEMENTS_MAX: usize = 1024;
 
-/// Stands for an unexpected text in an error. A quotation could take six times the text's size.
+/// Replaces an unexpected string in error messages. Quoting it could take six times its size.
 const A_TEXT: de::Unexpected<'_> = de::Unexpected::Other("a string");
 
 type Name = &'static str;
@@ -16,7 +16,7 @@ type Names = &'static [Name];
 /// Wraps a deserializer, and each visitor, accessor or seed that leads to a nested value.
 pub(super) struct Adapter<T>(pub(super) T);
 
-/// Wraps the visitor of a structure, and the accessor of its fields.
+/// Wraps the visitor of a struct, and the accessor of its fields.
 struct StructVisitor<T>(T);
 
 /// Defines methods that pass their visitor to the wrapped value. `a(x: T) => b(x), W` defines
@@ -58,7 +58,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
         deserialize_tuple_struct(_: Name, _: usize) => deserialize_any(), Adapter;
         deserialize_struct(_: Name, _: Names) => deserialize_any(), StructVisitor;
         deserialize_map() => deserialize_map(), Adapter;
-        // This method reads nil too, and rejects a text without quoting it.
+        // `deserialize_bool` also reads nil, and rejects a string without quoting it.
         deserialize_unit() => deserialize_bool(), std::convert::identity;
         deserialize_option() => deserialize_option(), Adapter;
         deserialize_newtype_struct(name: Name) => deserialize_newtype_struct(name), Adapter;
@@ -176,7 +176,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for StructVisitor<V> {
 
     fn visit_seq<A: de::SeqAccess<'de>>(self, mut fields: A) -> Result<V::Value, A::Error> {
         let value = self.0.visit_seq(StructVisitor(&mut fields))?;
-        // Skip the fields of later versions.
+        // Skip fields that later versions added.
         while fields.next_element::<IgnoredAny>()?.is_some() {}
         Ok(value)
     }
@@ -192,7 +192,8 @@ impl<'de, A: de::SeqAccess<'de>> de::SeqAccess<'de> for StructVisitor<A> {
         if self.0.size_hint() != Some(0) {
             return self.0.next_element_seed(Adapter(seed));
         }
-        // The sender omitted this field. If it cannot be nil, it is missing.
+        // The sender omitted this field. Decode it as nil, or report it as missing if it is not
+        // optional.
         let nil = IntoDeserializer::<A::Error>::into_deserializer(());
         Ok(seed.deserialize(nil).ok())
     }

@@ -1,4 +1,4 @@
-//! Wraps the serializer of `rmp-serde`, to omit nil fields at the end of a structure.
+//! Wraps the `rmp-serde` serializer to omit trailing nil fields of a struct.
 
 use rmp::Marker;
 use rmp_serde::encode::Error;
@@ -7,11 +7,12 @@ use serde::ser::{self, Error as _, Serialize, Serializer};
 type Name = &'static str;
 type Written = Result<(), Error>;
 
-/// `rmp-serde` writes single values and headers. The elements of a list, map or variant come back
-/// through this adapter, because they may contain structures.
+/// Delegates scalars and headers to `rmp-serde`. The elements of a list, map or variant pass
+/// through this adapter again, because they may contain structs.
 pub(super) struct Encoder(pub(super) rmp_serde::Serializer<Vec<u8>>);
 
-/// Defines methods that pass their arguments to `rmp-serde`. After `header`, elements follow.
+/// Defines methods that forward to `rmp-serde`. The `header` form is for compound types, whose
+/// elements follow.
 macro_rules! forward {
     (value $($method:ident($($argument:ident: $type:ty),*);)*) => {
         $(fn $method(self $(, $argument: $type)*) -> Written {
@@ -58,11 +59,11 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 
     fn serialize_seq(self, length: Option<usize>) -> Result<Self, Error> {
-        self.serialize_tuple(known(length)?)
+        self.serialize_tuple(require_length(length)?)
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self, Error> {
-        self.0.serialize_map(Some(known(length)?))?;
+        self.0.serialize_map(Some(require_length(length)?))?;
         Ok(self)
     }
 
@@ -102,7 +103,7 @@ impl<'a> Serializer for &'a mut Encoder {
     }
 }
 
-fn known(length: Option<usize>) -> Result<usize, Error> {
+fn require_length(length: Option<usize>) -> Result<usize, Error> {
     length.ok_or_else(|| Error::custom("list or map length must be known"))
 }
 
@@ -131,7 +132,7 @@ elements! {
     SerializeMap: serialize_key serialize_value;
 }
 
-/// The fields of a structure. The header says that it has none, until `finish` corrects it.
+/// Encodes the fields of a struct. The array header starts with length 0, and `finish` patches it.
 pub(super) struct StructEncoder<'a> {
     encoder: &'a mut Encoder,
     header_at: usize,
@@ -170,7 +171,7 @@ macro_rules! fields {
                 Ok(())
             }
 
-            /// A field that JSON leaves out keeps its place in the array.
+            /// A field that is skipped in JSON keeps its position in the array.
             fn skip_field(&mut self, name: Name) -> Written {
                 self.serialize_field(name, &())
             }

@@ -1,11 +1,11 @@
 //! MessagePack encoding with schema evolution, for rolling upgrades. It builds on `rmp-serde`.
 //!
-//! A structure is an array of its fields, in order. A later version may add optional fields at the
-//! end. `rmp-serde` expects the same fields on both sides, so two adapters wrap it:
+//! A struct is encoded as an array of its fields, in order. A later version may append optional
+//! fields. `rmp-serde` expects the same fields on both sides, so two adapters wrap it:
 //!
-//! - [`Encoder`] omits the last fields of a structure if they are nil. So a new field changes no
-//!   byte until it is used.
-//! - [`Adapter`] skips unknown fields at the end, and reads missing fields as nil.
+//! - [`Encoder`] omits trailing nil fields, so a new field does not change the encoding until it
+//!   is used.
+//! - [`Adapter`] skips unknown trailing fields, and reads missing fields as nil.
 
 mod decode;
 mod encode;
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use decode::Adapter;
 use encode::Encoder;
 
-/// The limit for lists in lists. No message is recursive, but an unknown field could be nested
-/// deeply enough to overflow the stack.
+/// The maximum nesting depth. No message is recursive, but an unknown field could be nested deeply
+/// enough to overflow the stack.
 const DEPTH_MAX: usize = 32;
 
 /// Encodes a value.
@@ -38,12 +38,13 @@ pub(crate) fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Bytes {
 /// Decodes a value that takes up all of `bytes`.
 ///
 /// # Errors
-/// A sentence, if the bytes are not such a value, or if bytes are left over.
+/// Returns an error message if the bytes are not a valid `T`, or if there are trailing bytes.
 pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
     let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
     decoder.set_max_depth(DEPTH_MAX);
     let value = T::deserialize(Adapter(&mut decoder)).map_err(|error| error.to_string())?;
-    // The decoder does not expose its position, but only fails to find a marker at the end.
+    // The decoder does not expose its position, so probe it: reading a marker fails only at the end
+    // of the input.
     match bool::deserialize(&mut decoder) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
         _ => Err("trailing bytes".to_owned()),
@@ -53,5 +54,8 @@ pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
 /// The first element of a list, if it is a number.
 pub(crate) fn first_number(mut list: &[u8]) -> Option<u64> {
     let length = rmp::decode::read_array_len(&mut list).ok()?;
-    (length > 0).then(|| rmp::decode::read_int(&mut list).ok())?
+    if length == 0 {
+        return None;
+    }
+    rmp::decode::read_int(&mut list).ok()
 }

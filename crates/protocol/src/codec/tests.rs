@@ -20,14 +20,13 @@ struct AllTypes {
     flag: bool,
 }
 
-/// The tests of the messages compare their encoding, too. These are the forms that no message
-/// has yet.
+/// Covers the serde types that no message uses yet. The message tests compare the encoding of the
+/// others.
 #[test]
-fn the_encoding_is_that_of_rmp_serde() {
-    let numbers = |exponent: u32| i64::pow(-2, exponent);
+fn encoding_matches_rmp_serde() {
     let value = AllTypes {
         forms: (0..63)
-            .map(|exponent| VariantShape::Newtype(Some(numbers(exponent))))
+            .map(|exponent| VariantShape::Newtype(Some(i64::pow(-2, exponent))))
             .chain([
                 VariantShape::Unit,
                 VariantShape::Newtype(None),
@@ -96,8 +95,9 @@ fn new(b: Option<String>, c: Option<Vec<String>>, d: Option<Added>) -> NewSchema
 fn fields_of_later_versions_are_skipped() {
     for entries in [0, 1, 15, 16, 300] {
         let text = "k".repeat(entries);
-        let entry = |i: usize| (text[i..].to_owned(), (i as i64 * -1_000, 0.5, Some(true)));
-        let map: Added = (0..entries).map(entry).collect();
+        let map: Added = (0..entries)
+            .map(|i| (text[i..].to_owned(), (i as i64 * -1_000, 0.5, Some(true))))
+            .collect();
         for c in [None, Some(vec![text.clone(); entries])] {
             let new = new(Some(text.clone()), c, Some(map.clone()));
             let bytes = to_bytes(&new);
@@ -114,7 +114,7 @@ fn fields_of_later_versions_are_skipped() {
 }
 
 #[test]
-fn an_unused_new_field_changes_no_byte() {
+fn an_unused_new_field_does_not_change_the_encoding() {
     let bytes = to_bytes(&old());
     assert_eq!(to_bytes(&new(None, None, None)), bytes);
     assert_eq!(
@@ -124,7 +124,7 @@ fn an_unused_new_field_changes_no_byte() {
 }
 
 #[test]
-fn a_field_that_is_not_optional_must_be_there() {
+fn a_missing_required_field_is_rejected() {
     #[derive(Deserialize, Debug)]
     #[expect(dead_code, reason = "it cannot be read")]
     struct ExtendedSchema {
@@ -154,7 +154,7 @@ fn a_byte_string_is_not_a_list() {
     assert!(from_bytes::<OldVariant>(&variant).is_err());
 }
 
-/// A quotation would escape each of these bytes with six.
+/// Quoting would expand each of these bytes to a six-byte escape.
 #[test]
 fn an_unexpected_text_is_not_quoted() {
     let text = to_bytes(&"\x7f".repeat(1_000));

@@ -7,7 +7,8 @@ use quorate_protocol::{
 
 /// Entries of one name after first writes, creations, updates, flushes and drops.
 fn entries() -> Vec<BucketEntry> {
-    let (register, redis) = (Some(BucketKind::MultiValue), Some(BucketKind::Redis));
+    let register = Some(BucketKind::MultiValue);
+    let redis = Some(BucketKind::Redis);
     let mut entries = Vec::new();
     for (generation, version, kind, dropped_before) in [
         (0, 0, None, 0),

@@ -33,30 +33,34 @@ pub(crate) const ROWS: &[Command] = &[
     row("hdel",         -3, Removes,    OneKey(hdel)),
 ];
 
-/// The fields of a key. It has none if it has no value.
-fn fields_of(draft: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
+/// Returns the hash's fields, or an empty map if the key does not exist.
+fn fields_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
     static NONE: BTreeMap<Bytes, Bytes> = BTreeMap::new();
-    match &draft.value {
+    match &buffer.value {
         None => Ok(&NONE),
         Some(RedisValue::Hash(fields)) => Ok(fields),
         Some(_) => Err(Error::WrongType),
     }
 }
 
-/// Stores texts in fields, if the hash stays within its limits. Returns how many fields are new.
-fn store(draft: &mut ValueBuffer, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
-    let present = fields_of(draft)?;
-    let (mut added, mut bytes) = (0, draft.bytes);
+/// Stores field values, unless the hash would exceed its limits. Returns the number of new fields.
+fn store(buffer: &mut ValueBuffer, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
+    let existing = fields_of(buffer)?;
+    let mut added = 0;
+    let mut bytes = buffer.bytes;
     for (name, text) in texts {
-        match present.get(*name) {
+        match existing.get(*name) {
             Some(before) => bytes -= before.len(),
-            None => (added, bytes) = (added + 1, bytes + name.len()),
+            None => {
+                added += 1;
+                bytes += name.len();
+            }
         }
         bytes += text.len();
     }
-    draft.check_growth(present.len() + added, bytes)?;
-    draft.bytes = bytes;
-    if let RedisValue::Hash(fields) = draft.value_or(RedisValue::Hash(BTreeMap::new())) {
+    buffer.check_growth(existing.len() + added, bytes)?;
+    buffer.bytes = bytes;
+    if let RedisValue::Hash(fields) = buffer.get_or_insert(RedisValue::Hash(BTreeMap::new())) {
         for (name, text) in texts {
             fields.insert((*name).clone(), (*text).clone());
         }
@@ -64,155 +68,183 @@ fn store(draft: &mut ValueBuffer, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<us
     Ok(added)
 }
 
-/// Sets the fields that the arguments name. Returns how many of them are new.
-fn assign(draft: &mut ValueBuffer, arguments: &Arguments<'_>) -> Result<usize, Error> {
+/// Sets the field-value pairs in the arguments. Returns the number of new fields.
+fn assign(buffer: &mut ValueBuffer, arguments: &Arguments<'_>) -> Result<usize, Error> {
     let (pairs, []) = arguments.rest().as_chunks() else {
-        return Err(Error::wrong_number(arguments.name()));
+        return Err(Error::wrong_arity(arguments.name()));
     };
-    // Of several texts for a field, the last one counts.
+    // If a field is repeated, its last value wins.
     let texts = pairs.iter().map(|[name, text]| (name, text)).collect();
-    let added = store(draft, &texts)?;
+    let added = store(buffer, &texts)?;
     for name in texts.keys() {
-        draft.changes.note(name, FieldChange::Assigned);
+        buffer
+            .changes
+            .record_field_change(name, FieldChange::Assigned);
     }
     Ok(added)
 }
 
 fn hget(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    Reply::part(fields_of(draft)?.get(arguments.bytes()?), budget)
+    Reply::part(fields_of(buffer)?.get(arguments.bytes()?), budget)
 }
 
 fn hmget(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (fields, names) = (fields_of(draft)?, arguments.rest().iter());
-    let texts = names.map(|name| Reply::part(fields.get(name), budget));
+    let fields = fields_of(buffer)?;
+    let texts = arguments
+        .rest()
+        .iter()
+        .map(|name| Reply::part(fields.get(name), budget));
     texts.collect::<Result<_, _>>().map(Reply::Array)
 }
 
 fn hexists(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     let name = arguments.bytes()?;
-    Ok(Reply::flag(fields_of(draft)?.contains_key(name)))
+    Ok(Reply::flag(fields_of(buffer)?.contains_key(name)))
 }
 
 fn hstrlen(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let text = fields_of(draft)?.get(arguments.bytes()?);
+    let text = fields_of(buffer)?.get(arguments.bytes()?);
     Ok(Reply::count(text.map_or(0, Bytes::len)))
 }
 
-fn hgetall(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    let parts = fields_of(draft)?.iter().flat_map(<[&Bytes; 2]>::from);
+fn hgetall(
+    buffer: &mut ValueBuffer,
+    _: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let parts = fields_of(buffer)?.iter().flat_map(<[&Bytes; 2]>::from);
     Reply::parts(parts, budget).map(Reply::Map)
 }
 
-fn hkeys(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::parts(fields_of(draft)?.keys(), budget).map(Reply::Array)
+fn hkeys(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::parts(fields_of(buffer)?.keys(), budget).map(Reply::Array)
 }
 
-fn hvals(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::parts(fields_of(draft)?.values(), budget).map(Reply::Array)
+fn hvals(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::parts(fields_of(buffer)?.values(), budget).map(Reply::Array)
 }
 
 fn hscan(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    scan(arguments, fields_of(draft)?.iter(), Some(text), budget)
+    scan(
+        arguments,
+        fields_of(buffer)?.iter(),
+        Some(bulk_reply),
+        budget,
+    )
 }
 
 fn hrandfield(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let sample = SampleOptions::new(arguments, "withvalues")?;
-    sample.reply(fields_of(draft)?.iter(), text, budget)
+    sample.reply(fields_of(buffer)?.iter(), bulk_reply, budget)
 }
 
-fn text(text: &Bytes) -> Reply {
+fn bulk_reply(text: &Bytes) -> Reply {
     Reply::Bulk(text.clone())
 }
 
 fn hsetnx(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    if fields_of(draft)?.contains_key(arguments.clone().bytes()?) {
+    if fields_of(buffer)?.contains_key(arguments.clone().bytes()?) {
         Ok(Reply::Int(0))
     } else {
-        assign(draft, &arguments).map(Reply::count)
+        assign(buffer, &arguments).map(Reply::count)
     }
 }
 
 fn hincrby(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (name, by) = (arguments.bytes()?, arguments.integer()?);
-    let text = fields_of(draft)?.get(name);
-    let before = text.map_or(Some(0), |text| number(text));
-    let before = before.ok_or(Error::invalid("hash value is not an integer"))?;
+    let name = arguments.bytes()?;
+    let by = arguments.integer()?;
+    let text = fields_of(buffer)?.get(name);
+    let before = text
+        .map_or(Some(0), |text| number(text))
+        .ok_or(Error::invalid("hash value is not an integer"))?;
     let sum = before.checked_add(by).ok_or(Error::OVERFLOW)?;
-    draft.check_totals()?;
-    store(draft, &BTreeMap::from([(name, &sum.to_string().into())]))?;
-    draft.changes.note(name, FieldChange::Added(by.into()));
+    buffer.check_totals()?;
+    store(buffer, &BTreeMap::from([(name, &sum.to_string().into())]))?;
+    buffer
+        .changes
+        .record_field_change(name, FieldChange::Added(by.into()));
     Ok(Reply::Int(sum))
 }
 
 fn hincrbyfloat(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let reworded = |from: Error, to| {
-        move |error| {
-            if error == from {
-                Error::invalid(to)
-            } else {
-                error
-            }
-        }
-    };
-    let (name, by) = (arguments.bytes()?, Decimal::parse(arguments.bytes()?));
-    let by = by.map_err(reworded(Decimal::INFINITE, "value is NaN or Infinity"))?;
-    let text = fields_of(draft)?.get(name);
-    let before = text.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
-    let before = before.map_err(reworded(Error::NOT_FLOAT, "hash value is not a float"))?;
+    let name = arguments.bytes()?;
+    let by = Decimal::parse(arguments.bytes()?)
+        .map_err(|error| reword_error(error, &Decimal::INFINITE, "value is NaN or Infinity"))?;
+    let text = fields_of(buffer)?.get(name);
+    let before = text
+        .map_or(Ok(Decimal(0)), |text| Decimal::parse(text))
+        .map_err(|error| reword_error(error, &Error::NOT_FLOAT, "hash value is not a float"))?;
     let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
-    draft.check_totals()?;
-    store(draft, &BTreeMap::from([(name, &sum)]))?;
-    draft.changes.note(name, FieldChange::Added(by));
+    buffer.check_totals()?;
+    store(buffer, &BTreeMap::from([(name, &sum)]))?;
+    buffer
+        .changes
+        .record_field_change(name, FieldChange::Added(by));
     Ok(Reply::Bulk(sum))
 }
 
-fn hdel(draft: &mut ValueBuffer, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let before = fields_of(draft)?.len();
-    if let Some(RedisValue::Hash(fields)) = &mut draft.value {
+/// Replaces the message of `error` if it equals `expected`.
+fn reword_error(error: Error, expected: &Error, message: &'static str) -> Error {
+    if error == *expected {
+        Error::invalid(message)
+    } else {
+        error
+    }
+}
+
+fn hdel(
+    buffer: &mut ValueBuffer,
+    arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let before = fields_of(buffer)?.len();
+    if let Some(RedisValue::Hash(fields)) = &mut buffer.value {
         for name in arguments.rest() {
             if let Some(text) = fields.remove(name) {
-                draft.bytes -= name.len() + text.len();
-                draft.changes.note(name, FieldChange::Removed);
+                buffer.bytes -= name.len() + text.len();
+                buffer
+                    .changes
+                    .record_field_change(name, FieldChange::Removed);
             }
         }
     }
-    draft.drop_if_empty();
-    Ok(Reply::count(before - draft.items()))
+    buffer.drop_if_empty();
+    Ok(Reply::count(before - buffer.items()))
 }

@@ -34,57 +34,57 @@ pub(crate) const ROWS: &[Command] = &[
     row("flushall",    -1, Removes,    Frontend(FrontendCommand::FlushAll)),
 ];
 
-/// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.
+/// Replaces a whole value. It is not in the command table, so clients and scripts cannot call it.
 pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneKey(restore));
 
 /// Continues the restore of a collection that does not fit into one request. It is internal too.
 pub(crate) static RESTORE_MORE: Command = row("restoremore", 3, Adds, OneKey(restore_more));
 
-/// The two internal commands behind `WATCH`. They need the stored record, so the replica evaluates
-/// them. On a value in memory, they do nothing.
+/// The two internal commands behind `WATCH`. The replica evaluates them, because they need the
+/// stored record. They have no effect on an in-memory value.
 pub(crate) static VERSION: Command = row("version", 2, Reads, OneKey(exists));
 pub(crate) static IF_VERSION: Command = row("ifversion", 5, Reads, OneKey(exists));
 
-/// A restored collection may have so many times the items and bytes of other values, because
-/// several regions may have filled it.
+/// The factor by which a restored collection may exceed the item and size limits, because several
+/// regions may have filled it concurrently.
 const RESTORE_FACTOR: usize = 4;
 
-/// How a command writes an expiry time.
+/// The unit and origin of an expiry time in a command's arguments or reply.
 #[derive(Clone, Copy)]
 pub(crate) struct ExpiryFormat {
     unit_ms: i64,
-    /// Whether it counts from now, and not from the Unix epoch.
+    /// Whether the time is relative to now instead of the Unix epoch.
     is_relative: bool,
 }
 
 impl ExpiryFormat {
-    pub(crate) const IN_S: ExpiryFormat = ExpiryFormat::of(1_000, true);
-    pub(crate) const IN_MS: ExpiryFormat = ExpiryFormat::of(1, true);
-    pub(crate) const AT_S: ExpiryFormat = ExpiryFormat::of(1_000, false);
-    pub(crate) const AT_MS: ExpiryFormat = ExpiryFormat::of(1, false);
+    pub(crate) const IN_S: ExpiryFormat = ExpiryFormat::new(1_000, true);
+    pub(crate) const IN_MS: ExpiryFormat = ExpiryFormat::new(1, true);
+    pub(crate) const AT_S: ExpiryFormat = ExpiryFormat::new(1_000, false);
+    pub(crate) const AT_MS: ExpiryFormat = ExpiryFormat::new(1, false);
 
-    const fn of(unit_ms: i64, is_relative: bool) -> ExpiryFormat {
+    const fn new(unit_ms: i64, is_relative: bool) -> ExpiryFormat {
         ExpiryFormat {
             unit_ms,
             is_relative,
         }
     }
 
-    fn start_ms(self, draft: &ValueBuffer) -> u64 {
-        if self.is_relative { draft.now_ms } else { 0 }
+    fn start_ms(self, buffer: &ValueBuffer) -> u64 {
+        if self.is_relative { buffer.now_ms } else { 0 }
     }
 
     /// Takes an expiry time of at least `min` units from the arguments. Returns it in milliseconds
     /// since the Unix epoch.
-    pub(crate) fn take(
+    pub(crate) fn parse_argument(
         self,
-        draft: &ValueBuffer,
+        buffer: &ValueBuffer,
         arguments: &mut Arguments<'_>,
         min: i64,
     ) -> Result<u64, Error> {
         let time = Some(arguments.integer()?).filter(|time| *time >= min);
         let ms = time.and_then(|time| time.checked_mul(self.unit_ms));
-        match ms.and_then(|ms| ms.checked_add_unsigned(self.start_ms(draft))) {
+        match ms.and_then(|ms| ms.checked_add_unsigned(self.start_ms(buffer))) {
             Some(end_ms) => Ok(u64::try_from(end_ms).unwrap_or(0)),
             None => Err(Error::Invalid(
                 format!("invalid expire time in '{}' command", arguments.name()).into(),
@@ -93,28 +93,28 @@ impl ExpiryFormat {
     }
 }
 
-fn del(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let was_there = draft.value.is_some();
-    draft.delete();
-    Ok(Reply::flag(was_there))
+fn del(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let existed = buffer.value.is_some();
+    buffer.delete();
+    Ok(Reply::flag(existed))
 }
 
-fn exists(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    Ok(Reply::flag(draft.value.is_some()))
+fn exists(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Ok(Reply::flag(buffer.value.is_some()))
 }
 
-fn type_name(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let name = draft.value.as_ref().map_or("none", RedisValue::type_name);
+fn type_name(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let name = buffer.value.as_ref().map_or("none", RedisValue::type_name);
     Ok(Reply::Simple(name.to_owned()))
 }
 
-fn ttl(draft: &ValueBuffer, time: ExpiryFormat) -> Result<Reply, Error> {
-    Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
+fn ttl(buffer: &ValueBuffer, time: ExpiryFormat) -> Result<Reply, Error> {
+    Ok(Reply::Int(match (&buffer.value, buffer.expires_ms) {
         (None, _) => -2,
         (_, None) => -1,
         (_, Some(end_ms)) => {
-            let ms = end_ms.saturating_sub(time.start_ms(draft));
-            // Rounded, as Redis does.
+            let ms = end_ms.saturating_sub(time.start_ms(buffer));
+            // Round to the nearest unit, as Redis does.
             let units = (i128::from(ms) + i128::from(time.unit_ms / 2)) / i128::from(time.unit_ms);
             i64::try_from(units).unwrap_or(i64::MAX)
         }
@@ -122,12 +122,15 @@ fn ttl(draft: &ValueBuffer, time: ExpiryFormat) -> Result<Reply, Error> {
 }
 
 fn expire(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
-    let new = time.take(draft, &mut arguments, i64::MIN)?;
-    let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
+    let new = time.parse_argument(buffer, &mut arguments, i64::MIN)?;
+    let mut nx = false;
+    let mut xx = false;
+    let mut gt = false;
+    let mut lt = false;
     while let Ok(argument) = arguments.clone().bytes() {
         match arguments.option().as_deref() {
             Some("nx") => nx = true,
@@ -135,88 +138,88 @@ fn expire(
             Some("gt") => gt = true,
             Some("lt") => lt = true,
             _ => {
-                let why = format!("Unsupported option {}", crate::shown(argument));
-                return Err(Error::Invalid(why.into()));
+                let message = format!("Unsupported option {}", crate::shown(argument));
+                return Err(Error::Invalid(message.into()));
             }
         }
     }
     if nx && (xx || gt || lt) {
-        let why = "NX and XX, GT or LT options at the same time are not compatible";
-        return Err(Error::invalid(why));
+        let message = "NX and XX, GT or LT options at the same time are not compatible";
+        return Err(Error::invalid(message));
     }
     if gt && lt {
-        let why = "GT and LT options at the same time are not compatible";
-        return Err(Error::invalid(why));
+        let message = "GT and LT options at the same time are not compatible";
+        return Err(Error::invalid(message));
     }
-    // A value without an expiry time ends later than any other.
-    let is_allowed = match draft.expires_ms {
+    // For GT and LT, a key without a TTL counts as having an infinite one.
+    let is_allowed = match buffer.expires_ms {
         None => !xx && !gt,
-        Some(present) => !nx && (!gt || new > present) && (!lt || new < present),
+        Some(current) => !nx && (!gt || new > current) && (!lt || new < current),
     };
-    let is_set = is_allowed && draft.value.is_some();
+    let is_set = is_allowed && buffer.value.is_some();
     if is_set {
-        draft.set_end(Some(new));
+        buffer.set_expiry(Some(new));
     }
     Ok(Reply::flag(is_set))
 }
 
-fn persist(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let had_end = draft.expires_ms.is_some();
-    draft.set_end(None);
-    Ok(Reply::flag(had_end))
+fn persist(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let had_ttl = buffer.expires_ms.is_some();
+    buffer.set_expiry(None);
+    Ok(Reply::flag(had_ttl))
 }
 
 fn restore(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let value = decode_restored(draft, arguments.bytes()?, None, budget)?;
+    let value = decode_restored(buffer, arguments.bytes()?, None, budget)?;
     let end_ms = match arguments.rest() {
-        [] => draft.default_end(),
-        // A negative number stands for no expiry time.
+        [] => buffer.default_expiry_ms(),
+        // A negative number means no expiry time.
         _ => u64::try_from(arguments.integer()?).ok(),
     };
-    draft.renew(value, end_ms);
+    buffer.replace_value(value, end_ms);
     Ok(Reply::ok())
 }
 
 fn restore_more(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let existing = draft.value().ok_or(Error::invalid("no such key"))?;
-    let part = decode_restored(draft, arguments.bytes()?, Some(existing), budget)?;
+    let existing = buffer.value().ok_or(Error::invalid("no such key"))?;
+    let part = decode_restored(buffer, arguments.bytes()?, Some(existing), budget)?;
     if matches!(part, RedisValue::String(_)) || part.type_name() != existing.type_name() {
         return Err(Error::invalid("invalid restore payload"));
     }
     let mut value = existing.clone();
-    // Copying the value takes the rest of the budget, so a request can do it only once.
+    // Copying the value consumes the remaining budget, so a request can do it only once.
     budget.spend_steps(budget.steps())?;
     value.insert_items(part);
-    draft.renew(value, draft.expires_ms);
+    buffer.replace_value(value, buffer.expires_ms);
     Ok(Reply::ok())
 }
 
-/// Decodes a restored value, and checks its size together with the part that `existing` holds.
+/// Decodes a restored value, and checks that it fits the limits together with `existing`.
 fn decode_restored(
-    draft: &ValueBuffer,
+    buffer: &ValueBuffer,
     encoded: &Bytes,
     existing: Option<&RedisValue>,
     budget: &mut Budget,
 ) -> Result<RedisValue, Error> {
-    let unreadable = |_| Error::invalid("invalid restore payload");
-    let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
+    let invalid_payload = |_| Error::invalid("invalid restore payload");
+    let items = RedisValue::encoded_item_count(encoded.clone()).map_err(invalid_payload)?;
     let total_items = items + existing.map_or(0, RedisValue::items);
-    let items_max = draft.limits.items_max.saturating_mul(RESTORE_FACTOR);
+    let items_max = buffer.limits.items_max.saturating_mul(RESTORE_FACTOR);
     check_limit("items", total_items, items_max, 0)?;
     budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
-    let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
+    let value = RedisValue::decode(encoded.clone()).map_err(invalid_payload)?;
     let total_bytes = value.bytes() + existing.map_or(0, RedisValue::bytes);
     let bytes_max = match value {
-        RedisValue::String(_) => draft.limits.bytes_max,
-        _ => draft.limits.bytes_max.saturating_mul(RESTORE_FACTOR),
+        RedisValue::String(_) => buffer.limits.bytes_max,
+        _ => buffer.limits.bytes_max.saturating_mul(RESTORE_FACTOR),
     };
     check_limit("bytes", total_bytes, bytes_max, 0)?;
     Ok(value)

@@ -34,64 +34,66 @@ enum ListEnd {
 }
 
 impl ListEnd {
-    /// The end from which a count with this sign counts.
-    fn of(count: i64) -> ListEnd {
+    /// Returns the end to scan from: the right end for a negative count.
+    fn from_sign(count: i64) -> ListEnd {
         if count < 0 { Right } else { Left }
     }
 
     /// The indexes of a list, beginning at this end.
     fn indexes(self, len: usize) -> impl Iterator<Item = usize> {
-        (0..len).map(move |at| match self {
-            Left => at,
-            Right => len - 1 - at,
+        (0..len).map(move |index| match self {
+            Left => index,
+            Right => len - 1 - index,
         })
     }
 
-    fn push<T>(self, all: &mut VecDeque<T>, one: T) {
+    fn push<T>(self, list: &mut VecDeque<T>, element: T) {
         match self {
-            Left => all.push_front(one),
-            Right => all.push_back(one),
+            Left => list.push_front(element),
+            Right => list.push_back(element),
         }
     }
 
-    fn pop<T>(self, all: &mut VecDeque<T>) -> Option<T> {
+    fn pop<T>(self, list: &mut VecDeque<T>) -> Option<T> {
         match self {
-            Left => all.pop_front(),
-            Right => all.pop_back(),
+            Left => list.pop_front(),
+            Right => list.pop_back(),
         }
     }
 }
 
-/// The elements of a key. It has none if it has no value.
-fn elements_of(draft: &ValueBuffer) -> Result<&VecDeque<Bytes>, Error> {
+/// Returns the list's elements, or an empty list if the key does not exist.
+fn elements_of(buffer: &ValueBuffer) -> Result<&VecDeque<Bytes>, Error> {
     static NONE: VecDeque<Bytes> = VecDeque::new();
-    match &draft.value {
+    match &buffer.value {
         None => Ok(&NONE),
         Some(RedisValue::List(elements)) => Ok(elements),
         Some(_) => Err(Error::WrongType),
     }
 }
 
-/// Changes a list. `change` gets the elements, their origins, and the size of the value in bytes,
-/// and must keep all three in step.
-fn edit(
-    draft: &mut ValueBuffer,
+/// Modifies a list. `change` receives the elements, their original indexes, and the value's size in
+/// bytes, and must keep all three consistent.
+fn modify_list(
+    buffer: &mut ValueBuffer,
     change: impl FnOnce(&mut VecDeque<Bytes>, &mut VecDeque<Option<usize>>, &mut usize),
 ) {
-    if let Some(RedisValue::List(elements)) = &mut draft.value {
-        let origins = &mut draft.changes.origins;
-        let origins = origins.get_or_insert_with(|| (0..elements.len()).map(Some).collect());
-        change(elements, origins, &mut draft.bytes);
+    if let Some(RedisValue::List(elements)) = &mut buffer.value {
+        let origins = buffer
+            .changes
+            .origins
+            .get_or_insert_with(|| (0..elements.len()).map(Some).collect());
+        change(elements, origins, &mut buffer.bytes);
     }
-    draft.drop_if_empty();
+    buffer.drop_if_empty();
 }
 
-/// Removes so many elements at one end.
-fn shorten(draft: &mut ValueBuffer, end: ListEnd, count: usize) {
+/// Removes `count` elements from one end.
+fn remove_from_end(buffer: &mut ValueBuffer, end: ListEnd, count: usize) {
     if count == 0 {
         return;
     }
-    edit(draft, |elements, origins, bytes| {
+    modify_list(buffer, |elements, origins, bytes| {
         for _ in 0..count {
             *bytes -= end.pop(elements).map_or(0, |element| element.len());
             end.pop(origins);
@@ -100,40 +102,43 @@ fn shorten(draft: &mut ValueBuffer, end: ListEnd, count: usize) {
 }
 
 fn lindex(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let elements = elements_of(draft)?;
+    let elements = elements_of(buffer)?;
     if elements.is_empty() {
         return Ok(Reply::Nil);
     }
-    let at = arguments.integer()?;
-    let found = IndexRange(at, at).within(elements.len()).next();
-    Reply::part(found.map(|at| &elements[at]), budget)
+    let index = arguments.integer()?;
+    let found = IndexRange(index, index).resolve(elements.len()).next();
+    Reply::part(found.map(|index| &elements[index]), budget)
 }
 
 fn lrange(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (indexes, elements) = (IndexRange::take(&mut arguments)?, elements_of(draft)?);
-    Reply::parts(elements.range(indexes.within(elements.len())), budget).map(Reply::Array)
+    let indexes = IndexRange::take(&mut arguments)?;
+    let elements = elements_of(buffer)?;
+    Reply::parts(elements.range(indexes.resolve(elements.len())), budget).map(Reply::Array)
 }
 
 fn lpos(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let wanted = arguments.bytes()?;
-    let (mut rank, mut count, mut compared_max) = (1, None, 0);
+    let mut rank = 1;
+    let mut count = None;
+    let mut compared_max = 0;
     while let Some(option) = arguments.option() {
         match &option[..] {
             "rank" => rank = arguments.signed_count()?,
-            "count" => count = Some(arguments.natural("COUNT can't be negative")?),
-            "maxlen" => compared_max = arguments.natural("MAXLEN can't be negative")?,
+            "count" => count = Some(arguments.non_negative("COUNT can't be negative")?),
+            "maxlen" => compared_max = arguments.non_negative("MAXLEN can't be negative")?,
             _ => return Err(Error::SYNTAX),
         }
         if rank == 0 {
@@ -143,33 +148,34 @@ fn lpos(
             ));
         }
     }
-    let elements = elements_of(draft)?;
-    draft.spend_on_search(budget)?;
-    let compared = ListEnd::of(rank).indexes(elements.len());
-    let compared = compared.take(all_if_zero(compared_max));
-    let found = compared.filter(|at| elements[*at] == wanted);
-    let mut found = found
+    let elements = elements_of(buffer)?;
+    buffer.charge_linear_scan(budget)?;
+    let compared = ListEnd::from_sign(rank)
+        .indexes(elements.len())
+        .take(unlimited_if_zero(compared_max));
+    let mut found = compared
+        .filter(|index| elements[*index] == wanted)
         .skip(rank.unsigned_abs() as usize - 1)
         .map(Reply::count);
     let Some(count) = count else {
         return Ok(found.next().unwrap_or(Reply::Nil));
     };
     let found = found
-        .take(all_if_zero(count))
-        .map(|at| at.charged_to(budget));
+        .take(unlimited_if_zero(count))
+        .map(|reply| reply.charged_to(budget));
     found.collect::<Result<_, _>>().map(Reply::Array)
 }
 
-fn all_if_zero(count: usize) -> usize {
+fn unlimited_if_zero(count: usize) -> usize {
     if count == 0 { usize::MAX } else { count }
 }
 
-fn push(draft: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
-    let len = elements_of(draft)?.len() + new.len();
-    let size = draft.bytes + new.iter().map(Bytes::len).sum::<usize>();
-    draft.check_list_growth(len, size)?;
-    draft.value_or(RedisValue::List(VecDeque::new()));
-    edit(draft, |elements, origins, bytes| {
+fn push(buffer: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
+    let len = elements_of(buffer)?.len() + new.len();
+    let size = buffer.bytes + new.iter().map(Bytes::len).sum::<usize>();
+    buffer.check_list_growth(len, size)?;
+    buffer.get_or_insert(RedisValue::List(VecDeque::new()));
+    modify_list(buffer, |elements, origins, bytes| {
         *bytes = size;
         for element in new {
             end.push(elements, element.clone());
@@ -179,72 +185,80 @@ fn push(draft: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, E
     Ok(Reply::count(len))
 }
 
-fn push_if_present(draft: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
-    match draft.value {
+fn push_if_present(buffer: &mut ValueBuffer, new: &[Bytes], end: ListEnd) -> Result<Reply, Error> {
+    match buffer.value {
         None => Ok(Reply::Int(0)),
-        Some(_) => push(draft, new, end),
+        Some(_) => push(buffer, new, end),
     }
 }
 
 fn pop(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     end: ListEnd,
 ) -> Result<Reply, Error> {
     if arguments.rest().len() > 1 {
-        return Err(Error::wrong_number(arguments.name()));
+        return Err(Error::wrong_arity(arguments.name()));
     }
-    let (count, elements) = (arguments.count_to_pop()?, elements_of(draft)?);
+    let count = arguments.pop_count()?;
+    let elements = elements_of(buffer)?;
     let taken = count.unwrap_or(1).min(elements.len());
-    let popped = end.indexes(elements.len()).take(taken);
-    let mut popped = popped.map(|at| &elements[at]);
+    let mut popped = end
+        .indexes(elements.len())
+        .take(taken)
+        .map(|index| &elements[index]);
     let reply = match count {
         None => Reply::part(popped.next(), budget)?,
         Some(_) if elements.is_empty() => Reply::NilArray,
         Some(_) => Reply::Array(Reply::parts(popped, budget)?),
     };
-    shorten(draft, end, taken);
+    remove_from_end(buffer, end, taken);
     Ok(reply)
 }
 
 fn ltrim(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (indexes, len) = (IndexRange::take(&mut arguments)?, elements_of(draft)?.len());
-    let kept = indexes.within(len);
-    shorten(draft, Left, kept.start);
-    shorten(draft, Right, len - kept.end);
+    let indexes = IndexRange::take(&mut arguments)?;
+    let len = elements_of(buffer)?.len();
+    let kept = indexes.resolve(len);
+    remove_from_end(buffer, Left, kept.start);
+    remove_from_end(buffer, Right, len - kept.end);
     Ok(Reply::ok())
 }
 
 fn lrem(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (count, unwanted) = (arguments.signed_count()?, arguments.bytes()?);
-    let elements = elements_of(draft)?;
-    draft.spend_on_search(budget)?;
-    let found = ListEnd::of(count).indexes(elements.len());
-    let found = found.filter(|at| elements[*at] == unwanted);
-    let (mut stays, mut removed) = (vec![true; elements.len()], 0);
-    for at in found.take(all_if_zero(count.unsigned_abs() as usize)) {
-        (stays[at], removed) = (false, removed + 1);
+    let count = arguments.signed_count()?;
+    let unwanted = arguments.bytes()?;
+    let elements = elements_of(buffer)?;
+    buffer.charge_linear_scan(budget)?;
+    let found = ListEnd::from_sign(count)
+        .indexes(elements.len())
+        .filter(|index| elements[*index] == unwanted);
+    let mut keep = vec![true; elements.len()];
+    let mut removed = 0;
+    for index in found.take(unlimited_if_zero(count.unsigned_abs() as usize)) {
+        keep[index] = false;
+        removed += 1;
     }
     if removed > 0 {
-        edit(draft, |elements, origins, bytes| {
+        modify_list(buffer, |elements, origins, bytes| {
             *bytes -= removed * unwanted.len();
-            retain(elements, &stays);
-            retain(origins, &stays);
+            retain_by_mask(elements, &keep);
+            retain_by_mask(origins, &keep);
         });
     }
     Ok(Reply::count(removed))
 }
 
-fn retain<T>(all: &mut VecDeque<T>, stays: &[bool]) {
-    let mut stays = stays.iter();
-    all.retain(|_| stays.next() == Some(&true));
+fn retain_by_mask<T>(list: &mut VecDeque<T>, keep: &[bool]) {
+    let mut keep = keep.iter();
+    list.retain(|_| keep.next() == Some(&true));
 }

@@ -1,5 +1,5 @@
-//! The commands, with a file for each type. Each file has its rows of the table, and a function for
-//! each row. `random`, `ranges` and `scan` have what several types share.
+//! Command implementations, one module per data type. Each module has its rows of the command table
+//! and their handlers. `random`, `ranges` and `scan` hold code shared between types.
 
 pub(crate) mod hashes;
 pub(crate) mod keys;

@@ -15,9 +15,9 @@ use crate::{Budget, Command, Error, KeyCommand, RedisValue, Reply, ValueBuffer};
 pub(crate) const ROWS: &[Command] = &[
     row("rename",       3, Adds,  MultiKey(rename, AnyHashTags)),
     row("msetnx",      -3, Adds,  MultiKey(msetnx, PairsOfOneHashTag)),
-    row("sunion",      -2, Reads, MultiKey(|d, _, b| show(union(&sets(d, b)?), b), AnyHashTags)),
-    row("sinter",      -2, Reads, MultiKey(|d, _, b| show(inter(&sets(d, b)?), b), AnyHashTags)),
-    row("sdiff",       -2, Reads, MultiKey(|d, _, b| show(diff(&sets(d, b)?), b), AnyHashTags)),
+    row("sunion",      -2, Reads, MultiKey(|d, _, b| reply(union(&sets(d, b)?), b), AnyHashTags)),
+    row("sinter",      -2, Reads, MultiKey(|d, _, b| reply(inter(&sets(d, b)?), b), AnyHashTags)),
+    row("sdiff",       -2, Reads, MultiKey(|d, _, b| reply(diff(&sets(d, b)?), b), AnyHashTags)),
     row("sunionstore", -3, Adds,  MultiKey(|d, _, b| store(d, union, b), OneHashTag)),
     row("sinterstore", -3, Adds,  MultiKey(|d, _, b| store(d, inter, b), OneHashTag)),
     row("sdiffstore",  -3, Adds,  MultiKey(|d, _, b| store(d, diff, b), OneHashTag)),
@@ -27,37 +27,42 @@ fn command(line: &str) -> KeyCommand {
     KeyCommand::parse(line).expect("the table has this command")
 }
 
-fn rename(drafts: &[&ValueBuffer], keys: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
-    let value = drafts[0].value().ok_or(Error::invalid("no such key"))?;
+fn rename(buffers: &[&ValueBuffer], keys: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
+    let value = buffers[0].value().ok_or(Error::invalid("no such key"))?;
     if keys[0] == keys[1] {
         return Ok((Reply::ok(), Vec::new()));
     }
-    // The target accepts a value beyond the limits.
-    drafts[0].check_deferred_limits()?;
-    let copy = KeyCommand::restore_until(value, drafts[0].expires_ms());
+    // Check the limits here, because the restore at the destination accepts oversized values.
+    buffers[0].check_deferred_limits()?;
+    let copy = KeyCommand::restore_until(value, buffers[0].expires_ms());
     Ok((Reply::ok(), vec![(1, copy), (0, command("DEL"))]))
 }
 
-fn msetnx(drafts: &[&ValueBuffer], pairs: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
-    if drafts.iter().any(|draft| draft.value().is_some()) {
+fn msetnx(buffers: &[&ValueBuffer], pairs: &[Bytes], _: &mut Budget) -> Result<Outcome, Error> {
+    if buffers.iter().any(|buffer| buffer.value().is_some()) {
         return Ok((Reply::Int(0), Vec::new()));
     }
     let set = command("SET text").command();
     let texts = pairs.chunks(2).map(|pair| pair[1..].to_vec());
-    let writes = texts.map(|text| KeyCommand::of(set, text)).enumerate();
+    let writes = texts
+        .map(|text| KeyCommand::from_row(set, text))
+        .enumerate();
     Ok((Reply::Int(1), writes.collect()))
 }
 
 type Sets<'a> = [&'a BTreeSet<Bytes>];
 
-/// The sets of these keys, of which there is at least one. Pays for handling each element once.
-fn sets<'a>(drafts: &[&'a ValueBuffer], budget: &mut Budget) -> Result<Box<Sets<'a>>, Error> {
-    let set = |draft: &&'a ValueBuffer| {
-        let steps = draft.items() * Budget::STEPS_PER_ITEM + draft.bytes() / Budget::BYTES_PER_STEP;
-        budget.spend_steps(Budget::STEPS_PER_ITEM + steps)?;
-        elements_of(draft)
-    };
-    drafts.iter().map(set).collect()
+/// Returns the sets of one or more keys, and charges the budget for processing each element once.
+fn sets<'a>(buffers: &[&'a ValueBuffer], budget: &mut Budget) -> Result<Box<Sets<'a>>, Error> {
+    buffers
+        .iter()
+        .map(|buffer| {
+            let steps =
+                buffer.items() * Budget::STEPS_PER_ITEM + buffer.bytes() / Budget::BYTES_PER_STEP;
+            budget.spend_steps(Budget::STEPS_PER_ITEM + steps)?;
+            elements_of(buffer)
+        })
+        .collect()
 }
 
 fn union<'a>(sets: &Sets<'a>) -> BTreeSet<&'a Bytes> {
@@ -73,27 +78,27 @@ fn inter<'a>(sets: &Sets<'a>) -> BTreeSet<&'a Bytes> {
 }
 
 fn diff<'a>(sets: &Sets<'a>) -> BTreeSet<&'a Bytes> {
-    let mut left: BTreeSet<_> = sets[0].iter().collect();
+    let mut remaining: BTreeSet<_> = sets[0].iter().collect();
     for element in sets[1..].iter().copied().flatten() {
-        left.remove(element);
+        remaining.remove(element);
     }
-    left
+    remaining
 }
 
-fn show(elements: BTreeSet<&Bytes>, budget: &mut Budget) -> Result<Outcome, Error> {
+fn reply(elements: BTreeSet<&Bytes>, budget: &mut Budget) -> Result<Outcome, Error> {
     let parts = Reply::parts(elements.into_iter(), budget)?;
     Ok((Reply::Set(parts), Vec::new()))
 }
 
-/// Combines the sets of all keys but the first one, and stores the result under the first one.
+/// Combines the sets of the source keys, and stores the result under the first (destination) key.
 fn store<'a>(
-    drafts: &[&'a ValueBuffer],
+    buffers: &[&'a ValueBuffer],
     combine: fn(&Sets<'a>) -> BTreeSet<&'a Bytes>,
     budget: &mut Budget,
 ) -> Result<Outcome, Error> {
-    let elements = combine(&sets(&drafts[1..], budget)?);
+    let elements = combine(&sets(&buffers[1..], budget)?);
     let value = RedisValue::Set(elements.into_iter().cloned().collect());
-    drafts[0].check_size(value.items(), value.bytes())?;
+    buffers[0].check_size(value.items(), value.bytes())?;
     let write = match value.items() {
         0 => command("DEL"),
         _ => KeyCommand::restore(&value),

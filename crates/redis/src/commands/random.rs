@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::{Arguments, Budget, Error, Reply};
 
-/// Chooses `count` different parts, or all if there are fewer. If `count` is negative, chooses that
-/// many, and a part may repeat.
+/// Samples up to `count` distinct items. If `count` is negative, samples that many with
+/// replacement.
 pub(super) fn choose<T: Copy>(
     parts: impl ExactSizeIterator<Item = T>,
     count: i64,
@@ -13,25 +13,30 @@ pub(super) fn choose<T: Copy>(
     budget: &mut Budget,
 ) -> Result<Vec<T>, Error> {
     // The generator is SplitMix64 (Steele et al., 2014).
-    let mut below = |end: usize| {
+    let mut random_below = |end: usize| {
         seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((mixed ^ (mixed >> 31)) % end as u64) as usize
     };
-    let (len, wanted) = (parts.len(), count.unsigned_abs() as usize);
+    let len = parts.len();
+    let sample_size = count.unsigned_abs() as usize;
     let repeats = count < 0 && len > 0;
-    let wanted = if repeats { wanted } else { wanted.min(len) };
+    let sample_size = if repeats {
+        sample_size
+    } else {
+        sample_size.min(len)
+    };
     budget.spend_steps(len * Budget::STEPS_PER_VISIT)?;
-    budget.spend_steps(wanted.saturating_mul(Budget::STEPS_PER_ITEM))?;
+    budget.spend_steps(sample_size.saturating_mul(Budget::STEPS_PER_ITEM))?;
     let mut parts: Vec<T> = parts.collect();
     if repeats {
-        return Ok((0..wanted).map(|_| parts[below(len)]).collect());
+        return Ok((0..sample_size).map(|_| parts[random_below(len)]).collect());
     }
-    for at in 0..wanted {
-        parts.swap(at, at + below(len - at));
+    for index in 0..sample_size {
+        parts.swap(index, index + random_below(len - index));
     }
-    parts.truncate(wanted);
+    parts.truncate(sample_size);
     Ok(parts)
 }
 
@@ -43,7 +48,7 @@ pub(super) struct SampleOptions {
 }
 
 impl SampleOptions {
-    /// `option` asks for the texts or scores, too.
+    /// Parses the arguments. `option` is the name of the flag that also requests values or scores.
     pub(super) fn new(mut arguments: Arguments<'_>, option: &str) -> Result<SampleOptions, Error> {
         let count = arguments.optional(Arguments::signed_count)?;
         let has_values = arguments.last_option(option)?;
@@ -57,7 +62,7 @@ impl SampleOptions {
         })
     }
 
-    /// The reply for some of these names. `reply_of` writes the text or the score of one.
+    /// Samples the entries and builds the reply. `reply_of` converts an entry's value or score.
     pub(super) fn reply<'a, V: Copy>(
         &self,
         parts: impl ExactSizeIterator<Item = (&'a Bytes, V)>,
@@ -67,7 +72,7 @@ impl SampleOptions {
         let chosen = choose(parts, self.count.unwrap_or(1), self.seed, budget)?;
         match self.count {
             None => Reply::part(chosen.first().map(|(name, _)| *name), budget),
-            Some(_) => Reply::named(chosen, self.has_values.then_some(reply_of), budget),
+            Some(_) => Reply::from_entries(chosen, self.has_values.then_some(reply_of), budget),
         }
     }
 }

@@ -5,13 +5,13 @@ use std::ops::{self, Bound, RangeBounds as _};
 
 use bytes::Bytes;
 
-use crate::numbers::double;
+use crate::numbers::parse_double;
 use crate::{Arguments, Budget, Error, Score, number};
 
 /// A member of a sorted set with its score.
 pub(super) type Member<'a> = (&'a Bytes, Score);
 
-/// The first and the last index of a range. Negative ones count from the end.
+/// An inclusive index range. Negative indexes count from the end.
 #[derive(Clone, Copy)]
 pub(super) struct IndexRange(pub(super) i64, pub(super) i64);
 
@@ -20,10 +20,10 @@ impl IndexRange {
         Ok(IndexRange(arguments.integer()?, arguments.integer()?))
     }
 
-    /// The part of the range that exists in a value with so many items.
-    pub(super) fn within(self, len: usize) -> ops::Range<usize> {
+    /// Resolves the range for a collection of `len` items, clamping it to valid indexes.
+    pub(super) fn resolve(self, len: usize) -> ops::Range<usize> {
         let len = len as i64;
-        let absolute = |at: i64| if at < 0 { at + len } else { at };
+        let absolute = |index: i64| if index < 0 { index + len } else { index };
         let start = absolute(self.0).clamp(0, len);
         let end = absolute(self.1).saturating_add(1).clamp(start, len);
         start as usize..end as usize
@@ -38,7 +38,7 @@ pub(super) enum RangeKind {
     Name,
 }
 
-/// A name as a bound. `-` and `+` stand before and after all names.
+/// A lexicographical bound. `-` sorts before all names, and `+` after them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LexBound<'a> {
     First,
@@ -54,20 +54,20 @@ pub(super) enum Range<'a> {
     Names(Bound<LexBound<'a>>, Bound<LexBound<'a>>),
 }
 
-fn score_bound(text: &[u8]) -> Result<Bound<Score>, Error> {
-    let score = |text: &[u8]| {
-        // Redis takes an empty bound for 0.
-        let number = if text.is_empty() {
+fn score_bound(raw: &[u8]) -> Result<Bound<Score>, Error> {
+    let score = |raw: &[u8]| {
+        // Redis treats an empty bound as 0.
+        let number = if raw.is_empty() {
             Some(0.0)
         } else {
-            double(text)
+            parse_double(raw)
         };
         let score = number.and_then(Score::new);
         score.ok_or(Error::invalid("min or max is not a float"))
     };
-    match text {
+    match raw {
         [b'(', rest @ ..] => score(rest).map(Bound::Excluded),
-        _ => score(text).map(Bound::Included),
+        _ => score(raw).map(Bound::Included),
     }
 }
 
@@ -81,11 +81,11 @@ fn name_bound(text: &[u8]) -> Result<Bound<LexBound<'_>>, Error> {
     }
 }
 
-/// Drops members whose scores rank behind the first `count`, by quickselect. The others keep their
-/// order. `count` must be less than the number of members.
+/// Uses quickselect to drop members whose scores rank after the first `count`, preserving the order
+/// of the rest. `count` must be less than the number of members.
 fn keep_first_ranks(members: &mut Vec<Member<'_>>, count: usize, is_reversed: bool) {
     let order = |a: &Score, b: &Score| if is_reversed { b.cmp(a) } else { a.cmp(b) };
-    let mut scores = Vec::from_iter(members.iter().map(|(_, score)| *score));
+    let mut scores: Vec<_> = members.iter().map(|(_, score)| *score).collect();
     let (_, cutoff, _) = scores.select_nth_unstable_by(count, order);
     members.retain(|(_, score)| order(score, cutoff).is_le());
 }
@@ -102,7 +102,7 @@ impl<'a> Range<'a> {
         })
     }
 
-    /// The members within the bounds, in the order of their names. Ranks exclude none here.
+    /// Returns the members within the bounds, ordered by name. A rank range returns all members.
     pub(super) fn candidates<'m>(
         self,
         members: &'m BTreeMap<Bytes, Score>,
@@ -121,7 +121,7 @@ impl<'a> Range<'a> {
         }))
     }
 
-    /// The members in the range, in the order of their scores, and then of their names.
+    /// Returns the members in the range, ordered by score and then by name.
     pub(super) fn select<'m>(
         self,
         members: &'m BTreeMap<Bytes, Score>,
@@ -132,7 +132,7 @@ impl<'a> Range<'a> {
         let len = found.len();
         budget.spend_steps(len * len.max(1).ilog2() as usize)?;
         let ranks = match self {
-            Range::Ranks(indexes) => indexes.within(len),
+            Range::Ranks(indexes) => indexes.resolve(len),
             Range::Scores(..) | Range::Names(..) => 0..len,
         };
         if ranks.end < len / 2 {

@@ -1,11 +1,11 @@
-//! `SSCAN`, `HSCAN` and `ZSCAN`. One reply has everything, because a value is small.
+//! `SSCAN`, `HSCAN` and `ZSCAN`. Values are small, so a scan always completes in one reply.
 
 use bytes::Bytes;
 
 use crate::{Arguments, Budget, Error, Pattern, Reply};
 
-/// The reply for these elements, fields or members. `options` are the arguments after the cursor.
-/// `reply_of` writes the text or the score of one, if it has any.
+/// Builds the scan reply for these elements, fields or members. `options` are the arguments after
+/// the cursor. `reply_of` converts an entry's value or score, if the type has one.
 pub(super) fn scan<'a, V>(
     mut options: Arguments<'_>,
     parts: impl ExactSizeIterator<Item = (&'a Bytes, V)>,
@@ -13,7 +13,7 @@ pub(super) fn scan<'a, V>(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let mut pattern = None;
-    // As in Redis, a key without a value accepts any options.
+    // As in Redis, options are not validated for a missing key.
     while parts.len() > 0
         && let Some(option) = options.option()
     {

@@ -1,4 +1,4 @@
-//! Commands for the connection, for scripts and for the server.
+//! Connection, scripting and server commands.
 
 use crate::ExecutionMode::{Frontend, Keyless};
 use crate::FrontendCommand as P;
@@ -42,13 +42,13 @@ pub(crate) const ROWS: &[Command] = &[
     row("readwrite",    1, Effect::None,  Keyless(cluster)),
 ];
 
-/// Clients use what this version of Redis has.
+/// The Redis version reported to clients, which use it to decide which features are available.
 pub const REDIS_VERSION: &str = "7.2.0";
 
-/// The number of databases. Each of them is a bucket.
+/// The number of databases. Each database is a bucket.
 pub const DATABASES: u16 = 16;
 
-/// Settings that clients read, with values that are true here.
+/// The settings that `CONFIG GET` reports, with values that describe Quorate's behaviour.
 const SETTINGS: &[(&str, &str)] = &[
     ("appendonly", "yes"),
     ("databases", "16"),
@@ -63,7 +63,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("timeout", "0"),
 ];
 
-/// The beginnings of the names of settings that change no response, so a client may set them.
+/// Name prefixes of settings that affect no reply, so `CONFIG SET` accepts them.
 const HARMLESS: &[&str] = &[
     "active-",
     "activedefrag",
@@ -96,29 +96,29 @@ fn config(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Er
     budget.spend_steps(arguments.rest().len() * HARMLESS.len() * Budget::STEPS_PER_ITEM)?;
     match (&subcommand[..], arguments.rest().len()) {
         ("get", 1..) => {
-            let mut is_asked = [false; SETTINGS.len()];
+            let mut is_requested = [false; SETTINGS.len()];
             while let Some(pattern) = arguments.option() {
                 let pattern = Pattern::new(pattern.as_bytes(), budget)?;
-                for (is_asked, (name, _)) in is_asked.iter_mut().zip(SETTINGS) {
-                    *is_asked |= pattern.matches(name.as_bytes(), budget)?;
+                for (is_requested, (name, _)) in is_requested.iter_mut().zip(SETTINGS) {
+                    *is_requested |= pattern.matches(name.as_bytes(), budget)?;
                 }
             }
-            let asked = SETTINGS
+            let requested = SETTINGS
                 .iter()
-                .zip(is_asked)
-                .filter(|(_, is_asked)| *is_asked);
-            let elements = asked.flat_map(|((name, value), _)| [*name, *value]);
+                .zip(is_requested)
+                .filter(|(_, is_requested)| *is_requested);
+            let elements = requested.flat_map(|((name, value), _)| [*name, *value]);
             Ok(Reply::Map(elements.map(Reply::bulk).collect()))
         }
         ("set", count @ 2..) if count % 2 == 0 => {
             while let (Some(name), Some(value)) = (arguments.option(), arguments.option()) {
                 let is_same = SETTINGS.contains(&(&name, &value));
                 if !is_same && !HARMLESS.iter().any(|known| name.starts_with(known)) {
-                    let why = format!(
+                    let message = format!(
                         "CONFIG SET failed - can't set '{name}'; use the node configuration or \
                          bucket properties"
                     );
-                    return Err(Error::Unsupported(why.into()));
+                    return Err(Error::Unsupported(message.into()));
                 }
             }
             Ok(Reply::ok())
@@ -128,7 +128,7 @@ fn config(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Er
     }
 }
 
-/// A row of the table, as `COMMAND` shows it.
+/// Returns a command's entry in the `COMMAND` reply.
 fn describe(command: &Command, budget: &mut Budget) -> Result<Reply, Error> {
     budget.spend_steps(10 * Budget::STEPS_PER_ITEM)?;
     let flag = match command.effect {
@@ -143,7 +143,7 @@ fn describe(command: &Command, budget: &mut Budget) -> Result<Reply, Error> {
         Reply::Set(flag.into_iter().collect()),
     ];
     parts.extend(command.key_positions().map(Reply::Int));
-    // Categories, tips, specifications of keys, and subcommands.
+    // ACL categories, tips, key specifications and subcommands.
     parts.push(Reply::Set(Vec::new()));
     parts.extend([const { Reply::Array(Vec::new()) }; 3]);
     Ok(Reply::Array(parts))
@@ -155,8 +155,11 @@ fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, E
         Some("list") => Ok(Command::all().map(|row| Reply::bulk(row.name)).collect()),
         Some("info") => {
             budget.spend_steps(arguments.rest().len() * Budget::STEPS_PER_ITEM)?;
-            let rows = arguments.rest().iter().map(|name| Command::named(name));
-            let rows = rows.map(|row| row.map_or(Ok(Reply::Nil), |row| describe(row, budget)));
+            let rows = arguments
+                .rest()
+                .iter()
+                .map(|name| Command::named(name))
+                .map(|row| row.map_or(Ok(Reply::Nil), |row| describe(row, budget)));
             rows.collect()
         }
         Some("count") => return Ok(Reply::count(Command::all().count())),
@@ -166,7 +169,7 @@ fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, E
     described.map(Reply::Array)
 }
 
-/// Quorate has no functions, so there is nothing to delete.
+/// Handles `FUNCTION`. Functions are unsupported, so only `FLUSH` is accepted, as a no-op.
 fn function(mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     match arguments.bytes()? {
         subcommand if subcommand.eq_ignore_ascii_case(b"flush") => Ok(Reply::ok()),
@@ -174,7 +177,7 @@ fn function(mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error
     }
 }
 
-/// Some clients find out by this error that they need no mode for Redis Cluster.
+/// Rejects cluster commands. Some clients use this error to detect a standalone server.
 fn cluster(_: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     Err(Error::invalid("This instance has cluster support disabled"))
 }

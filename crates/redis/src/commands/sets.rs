@@ -24,10 +24,10 @@ pub(crate) const ROWS: &[Command] = &[
     row("spop",        -2, Removes,    OneKey(spop)).random(),
 ];
 
-/// The elements of a key. It has none if it has no value.
-pub(super) fn elements_of(draft: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error> {
+/// Returns the set's elements, or an empty set if the key does not exist.
+pub(super) fn elements_of(buffer: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error> {
     static NONE: BTreeSet<Bytes> = BTreeSet::new();
-    match &draft.value {
+    match &buffer.value {
         None => Ok(&NONE),
         Some(RedisValue::Set(elements)) => Ok(elements),
         Some(_) => Err(Error::WrongType),
@@ -35,46 +35,47 @@ pub(super) fn elements_of(draft: &ValueBuffer) -> Result<&BTreeSet<Bytes>, Error
 }
 
 fn sismember(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     Ok(Reply::flag(
-        elements_of(draft)?.contains(arguments.bytes()?),
+        elements_of(buffer)?.contains(arguments.bytes()?),
     ))
 }
 
 fn smismember(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (elements, wanted) = (elements_of(draft)?, arguments.rest().iter());
-    budget.spend_bytes(wanted.len() * Reply::BYTES)?;
-    let flags = wanted.map(|element| Reply::flag(elements.contains(element)));
+    let elements = elements_of(buffer)?;
+    let requested = arguments.rest().iter();
+    budget.spend_bytes(requested.len() * Reply::BYTES)?;
+    let flags = requested.map(|element| Reply::flag(elements.contains(element)));
     Ok(Reply::Array(flags.collect()))
 }
 
 fn smembers(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     _: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    Reply::parts(elements_of(draft)?.iter(), budget).map(Reply::Set)
+    Reply::parts(elements_of(buffer)?.iter(), budget).map(Reply::Set)
 }
 
 fn sscan(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    let elements = elements_of(draft)?.iter().map(|element| (element, ()));
+    let elements = elements_of(buffer)?.iter().map(|element| (element, ()));
     scan(arguments, elements, None::<fn(()) -> Reply>, budget)
 }
 
 fn srandmember(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
@@ -82,53 +83,65 @@ fn srandmember(
         return Err(Error::SYNTAX);
     }
     let sample = SampleOptions::new(arguments, "")?;
-    let elements = elements_of(draft)?.iter().map(|element| (element, ()));
+    let elements = elements_of(buffer)?.iter().map(|element| (element, ()));
     sample.reply(elements, |()| Reply::Nil, budget)
 }
 
-fn sadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let (present, all) = (elements_of(draft)?, arguments.rest().iter());
-    let new: BTreeSet<&Bytes> = all.clone().filter(|e| !present.contains(*e)).collect();
-    let bytes = draft.bytes + new.iter().map(|element| element.len()).sum::<usize>();
-    draft.check_growth(present.len() + new.len(), bytes)?;
-    draft.bytes = bytes;
-    if let RedisValue::Set(elements) = draft.value_or(RedisValue::Set(BTreeSet::new())) {
-        elements.extend(all.clone().cloned());
+fn sadd(
+    buffer: &mut ValueBuffer,
+    arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let existing = elements_of(buffer)?;
+    let requested = arguments.rest().iter();
+    let new: BTreeSet<&Bytes> = requested
+        .clone()
+        .filter(|e| !existing.contains(*e))
+        .collect();
+    let bytes = buffer.bytes + new.iter().map(|element| element.len()).sum::<usize>();
+    buffer.check_growth(existing.len() + new.len(), bytes)?;
+    buffer.bytes = bytes;
+    if let RedisValue::Set(elements) = buffer.get_or_insert(RedisValue::Set(BTreeSet::new())) {
+        elements.extend(requested.clone().cloned());
     }
-    // An element that was there is added again, because another region may be removing it.
-    let changes = all.map(|element| (element.clone(), true));
-    draft.changes.elements.extend(changes);
+    // Record existing elements as added too, so that they survive a concurrent removal in another
+    // region.
+    let changes = requested.map(|element| (element.clone(), true));
+    buffer.changes.elements.extend(changes);
     Ok(Reply::count(new.len()))
 }
 
-/// Removes elements. The reply says how many of them were there.
-fn remove(draft: &mut ValueBuffer, unwanted: &[Bytes]) -> Result<Reply, Error> {
-    let before = elements_of(draft)?.len();
-    if let Some(RedisValue::Set(elements)) = &mut draft.value {
+/// Removes elements, and replies with the number removed.
+fn remove(buffer: &mut ValueBuffer, unwanted: &[Bytes]) -> Result<Reply, Error> {
+    let before = elements_of(buffer)?.len();
+    if let Some(RedisValue::Set(elements)) = &mut buffer.value {
         for element in unwanted {
             if elements.remove(element) {
-                draft.bytes -= element.len();
-                draft.changes.elements.insert(element.clone(), false);
+                buffer.bytes -= element.len();
+                buffer.changes.elements.insert(element.clone(), false);
             }
         }
     }
-    draft.drop_if_empty();
-    Ok(Reply::count(before - draft.items()))
+    buffer.drop_if_empty();
+    Ok(Reply::count(before - buffer.items()))
 }
 
 fn spop(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let count = arguments.count_to_pop()?;
-    let (elements, wanted) = (elements_of(draft)?.iter(), count.unwrap_or(1) as i64);
-    let chosen = choose(elements, wanted, arguments.seed(), budget)?;
-    let chosen: Vec<Bytes> = chosen.into_iter().cloned().collect();
+    let count = arguments.pop_count()?;
+    let elements = elements_of(buffer)?.iter();
+    let sample_size = count.unwrap_or(1) as i64;
+    let chosen: Vec<Bytes> = choose(elements, sample_size, arguments.seed(), budget)?
+        .into_iter()
+        .cloned()
+        .collect();
     let reply = match count {
         None => Reply::part(chosen.first(), budget)?,
         Some(_) => Reply::Set(Reply::parts(chosen.iter(), budget)?),
     };
-    remove(draft, &chosen)?;
+    remove(buffer, &chosen)?;
     Ok(reply)
 }

@@ -1,4 +1,4 @@
-//! Commands for sorted sets. A value keeps its members by name, and a command sorts what it needs.
+//! Commands for sorted sets. Members are stored by name, and each command sorts the ones it needs.
 
 use std::collections::BTreeMap;
 
@@ -47,10 +47,10 @@ pub(crate) const ROWS: &[Command] = &[
 const UP: bool = false;
 const DOWN: bool = true;
 
-/// The members of a key. It has none if it has no value.
-fn members_of(draft: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
+/// Returns the sorted set's members, or an empty map if the key does not exist.
+fn members_of(buffer: &ValueBuffer) -> Result<&BTreeMap<Bytes, Score>, Error> {
     static NONE: BTreeMap<Bytes, Score> = BTreeMap::new();
-    match &draft.value {
+    match &buffer.value {
         None => Ok(&NONE),
         Some(RedisValue::SortedSet(members)) => Ok(members),
         Some(_) => Err(Error::WrongType),
@@ -62,51 +62,53 @@ fn double(score: Score) -> Reply {
 }
 
 fn zscore(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let score = members_of(draft)?.get(arguments.bytes()?);
+    let score = members_of(buffer)?.get(arguments.bytes()?);
     Ok(score.copied().map_or(Reply::Nil, double))
 }
 
 fn zmscore(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (members, names) = (members_of(draft)?, arguments.rest().iter());
+    let members = members_of(buffer)?;
+    let names = arguments.rest().iter();
     budget.spend_bytes(names.len() * Reply::BYTES)?;
     let scores = names.map(|name| members.get(name).copied().map_or(Reply::Nil, double));
     Ok(Reply::Array(scores.collect()))
 }
 
-fn zcard(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    Ok(Reply::count(members_of(draft)?.len()))
+fn zcard(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Ok(Reply::count(members_of(buffer)?.len()))
 }
 
 fn zcount(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
-    let found = range.candidates(members_of(draft)?, budget)?;
+    let found = range.candidates(members_of(buffer)?, budget)?;
     Ok(Reply::count(found.count()))
 }
 
 fn zrank(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,
 ) -> Result<Reply, Error> {
     if arguments.rest().len() > 2 {
-        return Err(Error::wrong_number(arguments.name()));
+        return Err(Error::wrong_arity(arguments.name()));
     }
-    let (name, has_score) = (arguments.bytes()?, arguments.last_option("withscore")?);
-    let members = members_of(draft)?;
+    let name = arguments.bytes()?;
+    let has_score = arguments.last_option("withscore")?;
+    let members = members_of(buffer)?;
     let Some(&score) = members.get(name) else {
         return Ok(if has_score {
             Reply::NilArray
@@ -114,9 +116,11 @@ fn zrank(
             Reply::Nil
         });
     };
-    draft.spend_on_search(budget)?;
-    let is_lower = |(other, of_other): &(&Bytes, &Score)| (**of_other, *other) < (score, name);
-    let lower = members.iter().filter(is_lower).count();
+    buffer.charge_linear_scan(budget)?;
+    let lower = members
+        .iter()
+        .filter(|(other_name, other_score)| (**other_score, *other_name) < (score, name))
+        .count();
     let rank = Reply::count(if is_reversed {
         members.len() - 1 - lower
     } else {
@@ -129,31 +133,35 @@ fn zrank(
     })
 }
 
-/// The name of the command says what the options of `ZRANGE` would say.
+/// Runs a legacy variant such as `ZREVRANGEBYSCORE`, whose name implies the `ZRANGE` options.
 fn old_zrange(
-    draft: &ValueBuffer,
+    buffer: &ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
     is_reversed: bool,
 ) -> Result<Reply, Error> {
-    zrange(draft, arguments, budget, Some(by), Some(is_reversed))
+    zrange(buffer, arguments, budget, Some(by), Some(is_reversed))
 }
 
 fn zrange(
-    draft: &ValueBuffer,
+    buffer: &ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     mut by: Option<RangeKind>,
     mut is_reversed: Option<bool>,
 ) -> Result<Reply, Error> {
-    let (from, to) = (arguments.bytes()?, arguments.bytes()?);
-    let (mut has_scores, mut offset, mut count) = (false, 0, -1);
+    let from = arguments.bytes()?;
+    let to = arguments.bytes()?;
+    let mut has_scores = false;
+    let mut offset = 0;
+    let mut count = -1;
     while let Some(option) = arguments.option() {
         match &option[..] {
             "withscores" => has_scores = true,
             "limit" if arguments.rest().len() >= 2 => {
-                (offset, count) = (arguments.integer()?, arguments.integer()?);
+                offset = arguments.integer()?;
+                count = arguments.integer()?;
             }
             "rev" if is_reversed.is_none() => is_reversed = Some(true),
             "byscore" if by.is_none() => by = Some(RangeKind::Score),
@@ -161,49 +169,51 @@ fn zrange(
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (by, is_reversed) = (by.unwrap_or(RangeKind::Rank), is_reversed.unwrap_or(UP));
+    let by = by.unwrap_or(RangeKind::Rank);
+    let is_reversed = is_reversed.unwrap_or(UP);
     if by == RangeKind::Rank && count != -1 {
         return Err(Error::invalid(
             "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
         ));
     }
     if by == RangeKind::Name && has_scores {
-        let why = "syntax error, WITHSCORES not supported in combination with BYLEX";
-        return Err(Error::invalid(why));
+        let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
+        return Err(Error::invalid(message));
     }
     let (range, offset) = match by {
         RangeKind::Rank => (Range::new(by, from, to)?, 0),
         _ if is_reversed => (Range::new(by, to, from)?, offset),
         _ => (Range::new(by, from, to)?, offset),
     };
-    let found = range.select(members_of(draft)?, is_reversed, budget)?;
+    let found = range.select(members_of(buffer)?, is_reversed, budget)?;
     // A negative offset skips all members, and a negative count takes all.
-    let [offset, count] = [offset, count].map(|one| usize::try_from(one).unwrap_or(usize::MAX));
+    let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
     let found = found.into_iter().skip(offset).take(count);
-    Reply::named(found, has_scores.then_some(double), budget)
+    Reply::from_entries(found, has_scores.then_some(double), budget)
 }
 
 fn zscan(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     arguments.cursor()?;
-    let found = Range::ALL.select(members_of(draft)?, UP, budget)?;
-    let text = |score: Score| Reply::bulk(score.to_string());
-    scan(arguments, found.into_iter(), Some(text), budget)
+    let found = Range::ALL.select(members_of(buffer)?, UP, budget)?;
+    let score_reply = |score: Score| Reply::bulk(score.to_string());
+    scan(arguments, found.into_iter(), Some(score_reply), budget)
 }
 
 fn zrandmember(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let sample = SampleOptions::new(arguments, "withscores")?;
-    sample.reply(members_of(draft)?.iter(), |score| double(*score), budget)
+    sample.reply(members_of(buffer)?.iter(), |score| double(*score), budget)
 }
 
-/// The options of `ZADD`, with their names.
+/// The option flags of `ZADD`.
 #[derive(Default)]
 struct AddOptions {
     nx: bool,
@@ -216,13 +226,14 @@ struct AddOptions {
 
 /// Whether the arguments of a `ZADD` have `NX`, `XX`, `GT` or `LT`.
 pub(crate) fn has_condition(arguments: &[Bytes]) -> bool {
-    let is_condition = |one: &Bytes| {
-        [b"nx", b"xx", b"gt", b"lt"]
-            .iter()
-            .any(|name| one.eq_ignore_ascii_case(*name))
-    };
-    let is_option = |one: &&Bytes| one.iter().all(u8::is_ascii_alphabetic);
-    arguments.iter().take_while(is_option).any(is_condition)
+    arguments
+        .iter()
+        .take_while(|argument| argument.iter().all(u8::is_ascii_alphabetic))
+        .any(|option| {
+            [b"nx", b"xx", b"gt", b"lt"]
+                .iter()
+                .any(|name| option.eq_ignore_ascii_case(*name))
+        })
 }
 
 impl AddOptions {
@@ -255,20 +266,20 @@ impl AddOptions {
             incr,
             ..
         } = options;
-        let why = if nx && xx {
+        let message = if nx && xx {
             "XX and NX options at the same time are not compatible"
         } else if (nx && (gt || lt)) || (gt && lt) {
             "GT, LT, and/or NX options at the same time are not compatible"
         } else if incr && pairs.len() > 1 {
             "INCR option supports a single increment-element pair"
         } else {
-            let members = pairs
+            let members: Option<_> = pairs
                 .iter()
-                .map(|[score, name]| Some((name, Score::parse(score)?)));
-            let members: Option<_> = members.collect();
+                .map(|[score, name]| Some((name, Score::parse(score)?)))
+                .collect();
             return Ok((options, members.ok_or(Error::NOT_FLOAT)?));
         };
-        Err(Error::invalid(why))
+        Err(Error::invalid(message))
     }
 
     /// The new score of a member. `None` if an option forbids the change.
@@ -289,28 +300,32 @@ impl AddOptions {
     }
 }
 
-/// A score that stays the same is stored again, because the later `ZADD` wins between regions.
-fn zadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
+/// Handles `ZADD` and `ZINCRBY`. An unchanged score is still rewritten, because the latest `ZADD`
+/// wins across regions.
+fn zadd(buffer: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result<Reply, Error> {
     let (options, given) = AddOptions::read(arguments, incr)?;
-    let present = members_of(draft)?;
+    let existing = members_of(buffer)?;
     if options.incr {
-        draft.check_totals()?;
+        buffer.check_totals()?;
     }
     let mut scores = BTreeMap::new();
-    let (mut added, mut changed, mut bytes) = (0, 0, draft.bytes);
+    let mut added = 0;
+    let mut changed = 0;
+    let mut bytes = buffer.bytes;
     for &(name, given) in &given {
-        let before = scores.get(name).or_else(|| present.get(name)).copied();
+        let before = scores.get(name).or_else(|| existing.get(name)).copied();
         let Some(new) = options.apply(before, given)? else {
             continue;
         };
         if before.is_none() {
-            (added, bytes) = (added + 1, bytes + member_bytes(name));
+            added += 1;
+            bytes += member_bytes(name);
         }
         changed += usize::from(before != Some(new));
         scores.insert(name, new);
     }
-    draft.check_growth(present.len() + added, bytes)?;
-    draft.bytes = bytes;
+    buffer.check_growth(existing.len() + added, bytes)?;
+    buffer.bytes = bytes;
     let (mut reply, change) = if options.incr {
         (Reply::Nil, FieldChange::AddedToScore(given[0].1))
     } else if options.ch {
@@ -319,11 +334,11 @@ fn zadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result
         (Reply::count(added), FieldChange::Assigned)
     };
     for (name, score) in scores {
-        let value = draft.value_or(RedisValue::SortedSet(BTreeMap::new()));
+        let value = buffer.get_or_insert(RedisValue::SortedSet(BTreeMap::new()));
         if let RedisValue::SortedSet(members) = value {
             members.insert(name.clone(), score);
         }
-        draft.changes.note(name, change);
+        buffer.changes.record_field_change(name, change);
         if options.incr {
             reply = double(score);
         }
@@ -331,19 +346,21 @@ fn zadd(draft: &mut ValueBuffer, arguments: Arguments<'_>, incr: bool) -> Result
     Ok(reply)
 }
 
-/// Removes members. The reply says how many of them were there.
-fn remove(draft: &mut ValueBuffer, names: &[Bytes]) -> Result<Reply, Error> {
-    let before = members_of(draft)?.len();
-    if let Some(RedisValue::SortedSet(members)) = &mut draft.value {
+/// Removes members, and replies with the number removed.
+fn remove(buffer: &mut ValueBuffer, names: &[Bytes]) -> Result<Reply, Error> {
+    let before = members_of(buffer)?.len();
+    if let Some(RedisValue::SortedSet(members)) = &mut buffer.value {
         for name in names {
             if members.remove(name).is_some() {
-                draft.bytes -= member_bytes(name);
-                draft.changes.note(name, FieldChange::Removed);
+                buffer.bytes -= member_bytes(name);
+                buffer
+                    .changes
+                    .record_field_change(name, FieldChange::Removed);
             }
         }
     }
-    draft.drop_if_empty();
-    Ok(Reply::count(before - draft.items()))
+    buffer.drop_if_empty();
+    Ok(Reply::count(before - buffer.items()))
 }
 
 fn names_of(members: &[Member<'_>]) -> Vec<Bytes> {
@@ -351,32 +368,32 @@ fn names_of(members: &[Member<'_>]) -> Vec<Bytes> {
 }
 
 fn zremrange(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     by: RangeKind,
 ) -> Result<Reply, Error> {
     let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
-    let names = names_of(&range.select(members_of(draft)?, UP, budget)?);
-    remove(draft, &names)
+    let names = names_of(&range.select(members_of(buffer)?, UP, budget)?);
+    remove(buffer, &names)
 }
 
 fn zpop(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
     is_reversed: bool,
 ) -> Result<Reply, Error> {
-    let count = arguments.count_to_pop()?;
+    let count = arguments.pop_count()?;
     let last = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX) - 1;
     let range = Range::Ranks(IndexRange(0, last));
-    let mut found = range.select(members_of(draft)?, is_reversed, budget)?;
+    let mut found = range.select(members_of(buffer)?, is_reversed, budget)?;
     found.truncate(count.unwrap_or(1));
     let names = names_of(&found);
-    let reply = match Reply::named(found, Some(double), budget)? {
+    let reply = match Reply::from_entries(found, Some(double), budget)? {
         Reply::Pairs(pair) if count.is_none() => Reply::Array(pair),
         pairs => pairs,
     };
-    remove(draft, &names)?;
+    remove(buffer, &names)?;
     Ok(reply)
 }

@@ -1,4 +1,4 @@
-//! Commands for strings, and for the numbers in them.
+//! Commands for strings, including numeric ones.
 
 use bytes::{Bytes, BytesMut};
 
@@ -20,7 +20,7 @@ pub(crate) const ROWS: &[Command] = &[
     row("substr",       4, ReadsNamed,         OneKey(getrange)),
     row("getdel",       2, Removes,            OneKey(getdel)),
     row("getex",       -2, Removes,            OneKey(getex)),
-    row("set",         -3, Replaces(is_plain), OneKey(set)),
+    row("set",         -3, Replaces(is_blind), OneKey(set)),
     row("mset",        -3, Replaces(|_| true), EachKey(set, ReplyAggregation::Pairs)),
     row("setex",        4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_S))),
     row("psetex",       4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_MS))),
@@ -38,29 +38,29 @@ pub(crate) const ROWS: &[Command] = &[
 const IN_S: ExpiryFormat = ExpiryFormat::IN_S;
 const IN_MS: ExpiryFormat = ExpiryFormat::IN_MS;
 
-/// Beyond this size, Redis rejects a string, too. Clients then get its error.
+/// The string size limit of Redis itself. Exceeding it returns the same error as Redis.
 const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
 
-/// The string of a key, if it has a value.
-fn text_of(draft: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
-    match &draft.value {
+/// Returns the string, or `None` if the key does not exist.
+fn text_of(buffer: &ValueBuffer) -> Result<Option<&Bytes>, Error> {
+    match &buffer.value {
         None => Ok(None),
         Some(RedisValue::String(text)) => Ok(Some(text)),
         Some(_) => Err(Error::WrongType),
     }
 }
 
-/// Replaces the value by a string.
-fn store(draft: &mut ValueBuffer, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
-    draft.check_size(1, text.len())?;
-    draft.renew(RedisValue::String(text.clone()), expires_ms);
+/// Replaces the value with a string.
+fn store(buffer: &mut ValueBuffer, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
+    buffer.check_size(1, text.len())?;
+    buffer.replace_value(RedisValue::String(text.clone()), expires_ms);
     Ok(())
 }
 
 /// Takes the expiry time that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
-fn end_after(
+fn parse_expiry_option(
     option: &str,
-    draft: &ValueBuffer,
+    buffer: &ValueBuffer,
     arguments: &mut Arguments<'_>,
 ) -> Result<u64, Error> {
     let time = match option {
@@ -70,29 +70,37 @@ fn end_after(
         "pxat" => ExpiryFormat::AT_MS,
         _ => return Err(Error::SYNTAX),
     };
-    time.take(draft, arguments, 1)
+    time.parse_argument(buffer, arguments, 1)
 }
 
-fn get(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    Reply::part(text_of(draft)?, budget)
+fn get(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::part(text_of(buffer)?, budget)
 }
 
-fn strlen(draft: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    Ok(Reply::count(text_of(draft)?.map_or(0, Bytes::len)))
+fn strlen(buffer: &mut ValueBuffer, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Ok(Reply::count(text_of(buffer)?.map_or(0, Bytes::len)))
 }
 
-/// Negative positions count from the end.
+/// Handles `GETRANGE`. Negative offsets count from the end.
 fn getrange(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (from, to) = (arguments.integer()?, arguments.integer()?);
-    let text = text_of(draft)?.cloned().unwrap_or_default();
+    let from = arguments.integer()?;
+    let to = arguments.integer()?;
+    let text = text_of(buffer)?.cloned().unwrap_or_default();
     let len = i64::try_from(text.len()).unwrap_or(i64::MAX);
-    let position = |at: i64| if at < 0 { (at + len).max(0) } else { at };
+    let position = |offset: i64| {
+        if offset < 0 {
+            (offset + len).max(0)
+        } else {
+            offset
+        }
+    };
     let is_reversed = from < 0 && to < 0 && from > to;
-    let (from, to) = (position(from), position(to).min(len - 1));
+    let from = position(from);
+    let to = position(to).min(len - 1);
     let part = if is_reversed || from > to {
         Bytes::new()
     } else {
@@ -101,45 +109,49 @@ fn getrange(
     Reply::part(Some(&part), budget)
 }
 
-fn getdel(draft: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    let before = Reply::part(text_of(draft)?, budget)?;
-    draft.delete();
+fn getdel(buffer: &mut ValueBuffer, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let before = Reply::part(text_of(buffer)?, budget)?;
+    buffer.delete();
     Ok(before)
 }
 
 fn getex(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let new_end = match arguments.option().as_deref() {
+    let new_expiry = match arguments.option().as_deref() {
         None => None,
         Some("persist") => Some(None),
-        Some(option) => Some(Some(end_after(option, draft, &mut arguments)?)),
+        Some(option) => Some(Some(parse_expiry_option(option, buffer, &mut arguments)?)),
     };
     if !arguments.rest().is_empty() {
         return Err(Error::SYNTAX);
     }
-    let text = Reply::part(text_of(draft)?, budget)?;
-    if let Some(end) = new_end.filter(|_| draft.value.is_some()) {
-        draft.set_end(end);
+    let text = Reply::part(text_of(buffer)?, budget)?;
+    if let Some(expires_ms) = new_expiry
+        && buffer.value.is_some()
+    {
+        buffer.set_expiry(expires_ms);
     }
     Ok(text)
 }
 
-/// Whether the options of a `SET` do not depend on the present value.
-fn is_plain(arguments: &[Bytes]) -> bool {
+/// Whether a `SET` with these arguments is independent of the current value.
+fn is_blind(arguments: &[Bytes]) -> bool {
     // The only option with an argument is the expiry time.
     matches!(arguments, [_]) || matches!(arguments, [_, _, time] if number(time).is_some())
 }
 
 fn set(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let text = arguments.bytes()?;
-    let (mut end, mut must_exist, mut returns_old) = (None, None, false);
+    let mut expires_ms = None;
+    let mut must_exist = None;
+    let mut returns_old = false;
     while let Some(option) = arguments.option() {
         let contradicts = match &option[..] {
             "nx" => must_exist.replace(false) == Some(true),
@@ -148,145 +160,159 @@ fn set(
                 returns_old = true;
                 false
             }
-            "keepttl" => end.replace(draft.kept_end()).is_some(),
+            "keepttl" => expires_ms.replace(buffer.retained_expiry_ms()).is_some(),
             option => {
-                let new = end_after(option, draft, &mut arguments)?;
-                end.replace(Some(new)).is_some()
+                let new = parse_expiry_option(option, buffer, &mut arguments)?;
+                expires_ms.replace(Some(new)).is_some()
             }
         };
         if contradicts {
             return Err(Error::SYNTAX);
         }
     }
-    let holds = must_exist.is_none_or(|must_exist| must_exist == draft.value.is_some());
-    let reply = match (returns_old, holds) {
-        (true, _) => Reply::part(text_of(draft)?, budget)?,
+    let condition_holds = must_exist.is_none_or(|must_exist| must_exist == buffer.value.is_some());
+    let reply = match (returns_old, condition_holds) {
+        (true, _) => Reply::part(text_of(buffer)?, budget)?,
         (false, true) => Reply::ok(),
         (false, false) => Reply::Nil,
     };
-    if holds {
-        store(draft, text, end.unwrap_or(draft.default_end()))?;
+    if condition_holds {
+        store(
+            buffer,
+            text,
+            expires_ms.unwrap_or(buffer.default_expiry_ms()),
+        )?;
     }
     Ok(reply)
 }
 
 fn setex(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
-    let end = time.take(draft, &mut arguments, 1)?;
-    store(draft, arguments.bytes()?, Some(end))?;
+    let expires_ms = time.parse_argument(buffer, &mut arguments, 1)?;
+    store(buffer, arguments.bytes()?, Some(expires_ms))?;
     Ok(Reply::ok())
 }
 
 fn setnx(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let is_new = draft.value.is_none();
+    let is_new = buffer.value.is_none();
     if is_new {
-        store(draft, arguments.bytes()?, draft.default_end())?;
+        store(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
     }
     Ok(Reply::flag(is_new))
 }
 
 fn getset(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let before = Reply::part(text_of(draft)?, budget)?;
-    store(draft, arguments.bytes()?, draft.default_end())?;
+    let before = Reply::part(text_of(buffer)?, budget)?;
+    store(buffer, arguments.bytes()?, buffer.default_expiry_ms())?;
     Ok(before)
 }
 
 fn append(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let more = arguments.bytes()?;
-    let text = text_of(draft)?;
-    let len = text.map_or(0, Bytes::len) + more.len();
-    if text.is_none() || !more.is_empty() {
-        draft.check_size(1, len)?;
+    let suffix = arguments.bytes()?;
+    let text = text_of(buffer)?;
+    let len = text.map_or(0, Bytes::len) + suffix.len();
+    if text.is_none() || !suffix.is_empty() {
+        buffer.check_size(1, len)?;
         budget.spend_steps(len / Budget::BYTES_PER_STEP)?;
         let mut longer = BytesMut::with_capacity(len);
         longer.extend_from_slice(text.map_or(&[], |text| &text[..]));
-        longer.extend_from_slice(more);
-        draft.renew(RedisValue::String(longer.freeze()), draft.kept_end());
+        longer.extend_from_slice(suffix);
+        buffer.replace_value(
+            RedisValue::String(longer.freeze()),
+            buffer.retained_expiry_ms(),
+        );
     }
     Ok(Reply::count(len))
 }
 
 fn setrange(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let start = usize::try_from(arguments.integer()?);
-    let start = start.or(Err(Error::invalid("offset is out of range")))?;
-    let (part, text) = (
-        arguments.bytes()?,
-        text_of(draft)?.cloned().unwrap_or_default(),
-    );
+    let start =
+        usize::try_from(arguments.integer()?).or(Err(Error::invalid("offset is out of range")))?;
+    let part = arguments.bytes()?;
+    let text = text_of(buffer)?.cloned().unwrap_or_default();
     if part.is_empty() {
         return Ok(Reply::count(text.len()));
     }
     let end = start.saturating_add(part.len());
     let len = end.max(text.len());
     if len > REDIS_STRING_BYTES_MAX {
-        let why = "string exceeds maximum allowed size (proto-max-bulk-len)";
-        return Err(Error::invalid(why));
+        let message = "string exceeds maximum allowed size (proto-max-bulk-len)";
+        return Err(Error::invalid(message));
     }
-    draft.check_size(1, len)?;
+    buffer.check_size(1, len)?;
     budget.spend_steps(len / Budget::BYTES_PER_STEP)?;
     let mut new = BytesMut::zeroed(len);
     new[..text.len()].copy_from_slice(&text);
     new[start..end].copy_from_slice(part);
-    draft.renew(RedisValue::String(new.freeze()), draft.kept_end());
+    buffer.replace_value(
+        RedisValue::String(new.freeze()),
+        buffer.retained_expiry_ms(),
+    );
     Ok(Reply::count(len))
 }
 
 fn decrby(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     let by = arguments.integer()?.checked_neg();
-    add(draft, by.ok_or(Error::invalid("decrement would overflow"))?)
+    add(
+        buffer,
+        by.ok_or(Error::invalid("decrement would overflow"))?,
+    )
 }
 
-fn add(draft: &mut ValueBuffer, by: i64) -> Result<Reply, Error> {
-    let before = text_of(draft)?.map_or(Some(0), |text| number(text));
-    let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
-    let sum = sum.ok_or(Error::OVERFLOW)?;
-    draft.check_totals()?;
-    store_sum(draft, sum.to_string().into(), by.into());
+fn add(buffer: &mut ValueBuffer, by: i64) -> Result<Reply, Error> {
+    let before = text_of(buffer)?.map_or(Some(0), |text| number(text));
+    let sum = before
+        .ok_or(Error::NOT_INTEGER)?
+        .checked_add(by)
+        .ok_or(Error::OVERFLOW)?;
+    buffer.check_totals()?;
+    store_sum(buffer, sum.to_string().into(), by.into());
     Ok(Reply::Int(sum))
 }
 
 fn incrbyfloat(
-    draft: &mut ValueBuffer,
+    buffer: &mut ValueBuffer,
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let before = text_of(draft)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
+    let before = text_of(buffer)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
     let by = Decimal::parse(arguments.bytes()?);
     if [&before, &by].contains(&&Err(Error::NOT_FLOAT)) {
         return Err(Error::NOT_FLOAT);
     }
-    let (before, by) = (before?, by?);
+    let before = before?;
+    let by = by?;
     let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
-    draft.check_totals()?;
-    store_sum(draft, sum.clone(), by);
+    buffer.check_totals()?;
+    store_sum(buffer, sum.clone(), by);
     Ok(Reply::Bulk(sum))
 }
 
-fn store_sum(draft: &mut ValueBuffer, sum: Bytes, by: Decimal) {
-    draft.bytes = sum.len();
-    *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(sum);
-    draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by));
+fn store_sum(buffer: &mut ValueBuffer, sum: Bytes, by: Decimal) {
+    buffer.bytes = sum.len();
+    *buffer.get_or_insert(RedisValue::String(Bytes::new())) = RedisValue::String(sum);
+    buffer.changes.added = Some(buffer.changes.added.unwrap_or_default().plus(by));
 }

@@ -2,50 +2,51 @@
 
 use bytes::Bytes;
 
-/// The arguments of a line. They are separated by spaces. An argument in double quotes may have
-/// escapes such as `\n` and `\x0a`, and in single quotes only `\'`. `None` if a quote does not end,
-/// or if no space follows it.
+/// Splits a line at whitespace. Double quotes allow escapes such as `\n` and `\x0a`, and single
+/// quotes only `\'`. Returns `None` if a quote is unterminated, or is followed by something other
+/// than whitespace.
 pub(super) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut rest, mut argv) = (line, Vec::new());
+    let mut rest = line;
+    let mut argv = Vec::new();
     loop {
-        while let [first, others @ ..] = rest
+        while let [first, tail @ ..] = rest
             && first.is_ascii_whitespace()
         {
-            rest = others;
+            rest = tail;
         }
         let argument;
         (argument, rest) = match rest {
             [] => return Some(argv),
-            [b'"', others @ ..] => quoted(others, b'"')?,
-            [b'\'', others @ ..] => quoted(others, b'\'')?,
+            [b'"', tail @ ..] => parse_quoted(tail, b'"')?,
+            [b'\'', tail @ ..] => parse_quoted(tail, b'\'')?,
             _ => {
                 let end = rest.iter().position(u8::is_ascii_whitespace);
-                let (argument, others) = rest.split_at(end.unwrap_or(rest.len()));
-                (argument.to_vec(), others)
+                let (argument, tail) = rest.split_at(end.unwrap_or(rest.len()));
+                (argument.to_vec(), tail)
             }
         };
         argv.push(argument.into());
     }
 }
 
-fn quoted(mut rest: &[u8], quote: u8) -> Option<(Vec<u8>, &[u8])> {
+fn parse_quoted(mut rest: &[u8], quote: u8) -> Option<(Vec<u8>, &[u8])> {
     let mut argument = Vec::new();
     loop {
         let byte;
         (byte, rest) = match rest {
             [] => return None,
-            [end, others @ ..] if *end == quote => {
-                let is_end = others.first().is_none_or(u8::is_ascii_whitespace);
-                return is_end.then_some((argument, others));
+            [end, tail @ ..] if *end == quote => {
+                let is_end = tail.first().is_none_or(u8::is_ascii_whitespace);
+                return is_end.then_some((argument, tail));
             }
-            [b'\\', b'\'', others @ ..] if quote == b'\'' => (b'\'', others),
-            [b'\\', b'x', high, low, others @ ..]
+            [b'\\', b'\'', tail @ ..] if quote == b'\'' => (b'\'', tail),
+            [b'\\', b'x', high, low, tail @ ..]
                 if quote == b'"' && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
             {
                 let digit = |byte: &u8| char::from(*byte).to_digit(16).unwrap_or(0) as u8;
-                (digit(high) << 4 | digit(low), others)
+                (digit(high) << 4 | digit(low), tail)
             }
-            [b'\\', escaped, others @ ..] if quote == b'"' => {
+            [b'\\', escaped, tail @ ..] if quote == b'"' => {
                 let byte = match escaped {
                     b'n' => b'\n',
                     b'r' => b'\r',
@@ -54,9 +55,9 @@ fn quoted(mut rest: &[u8], quote: u8) -> Option<(Vec<u8>, &[u8])> {
                     b'a' => 7,
                     other => *other,
                 };
-                (byte, others)
+                (byte, tail)
             }
-            [byte, others @ ..] => (*byte, others),
+            [byte, tail @ ..] => (*byte, tail),
         };
         argument.push(byte);
     }

@@ -8,14 +8,14 @@ use thiserror::Error;
 
 use super::inline;
 
-/// The memory that each argument takes besides its text, in bytes.
+/// The memory overhead per argument, in bytes.
 pub const ARGUMENT_BYTES: usize = 64;
 
-/// The longest line that is a command, and the longest one that is a number, in bytes.
+/// The maximum lengths of an inline command and of a length header, in bytes.
 const LINE_BYTES_MAX: usize = 64 << 10;
 const NUMBER_BYTES_MAX: usize = 32;
 
-/// The limits of one command.
+/// The size limits of one command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
     /// The maximum number of arguments.
@@ -38,32 +38,33 @@ impl Default for Limits {
 /// The messages match those of Redis.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProtocolError {
-    /// The number of arguments is no number, or above the limit.
+    /// The argument count is not a number, or exceeds the limit.
     #[error("Protocol error: invalid multibulk length")]
     Count,
-    /// The length of an argument is no number, or above the limit.
+    /// An argument length is not a number, or exceeds the limit.
     #[error("Protocol error: invalid bulk length")]
     Length,
-    /// Something other than a bulk string.
+    /// An argument is not a bulk string.
     #[error("Protocol error: expected '$', got '{0}'")]
     NoWord(char),
-    /// A length takes more than a few digits.
+    /// A length header is too long.
     #[error("Protocol error: too big mbulk count string")]
     LongNumber,
     /// An inline command is too long.
     #[error("Protocol error: too big inline request")]
     LongLine,
-    /// A quote in an inline command does not end.
+    /// An inline command has an unterminated quote.
     #[error("Protocol error: unbalanced quotes in request")]
     Quotes,
 }
 
-/// Reads one command after the other. It keeps what it has of an unfinished command.
+/// Parses a stream of commands, buffering an incomplete command between calls.
 ///
 /// ```
 /// use quorate_redis::{CommandReader, Limits};
 ///
-/// let (mut reader, limits) = (CommandReader::default(), Limits::default());
+/// let mut reader = CommandReader::default();
+/// let limits = Limits::default();
 /// assert_eq!(reader.read(&mut &b"*2\r\n$3\r\nGET\r\n$3\r\nke"[..], &limits)?, None);
 /// let mut received = &b"y\r\nPING\r\n"[..];
 /// assert_eq!(reader.read(&mut received, &limits)?, Some(vec!["GET".into(), "key".into()]));
@@ -71,14 +72,14 @@ pub enum ProtocolError {
 /// # Ok::<(), quorate_redis::ProtocolError>(())
 /// ```
 ///
-/// *Invariant:* the reader looks at each byte once, and allocates memory only for bytes that have
-/// arrived. Each argument has memory of its own, so an argument that is kept holds nothing else.
+/// *Invariant:* the reader examines each byte once, and allocates only for bytes that have arrived.
+/// Each argument has its own allocation, so retaining one does not pin any other data.
 #[derive(Debug, Default)]
 pub struct CommandReader {
     argv: Vec<Bytes>,
     /// The size of `argv`, in bytes.
     bytes: usize,
-    /// How many arguments are missing.
+    /// The number of arguments still to be read.
     missing: usize,
     /// The length of the next argument, if it is known.
     length: Option<usize>,
@@ -87,8 +88,8 @@ pub struct CommandReader {
 }
 
 impl CommandReader {
-    /// Takes the next command from the received bytes. It has no arguments if the client has sent
-    /// an empty line. `None` if all bytes are taken, and the command is not complete yet.
+    /// Parses the next command from `received`. An empty line yields a command without arguments.
+    /// Returns `None` if the input was consumed without completing a command.
     ///
     /// # Errors
     /// A [`ProtocolError`]. The connection must be closed after it.
@@ -98,14 +99,14 @@ impl CommandReader {
         limits: &Limits,
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         while let Some(first) = self.unfinished.first().or(received.first()).copied() {
-            let is_taken = match (self.length, self.missing, first) {
+            let is_complete = match (self.length, self.missing, first) {
                 (Some(length), ..) => self.take_argument(received, length),
                 (None, 0, b'*') => self.take_count(received, limits)?,
                 (None, 0, _) => return self.take_inline(received, limits),
                 (None, _, b'$') => self.take_length(received, limits)?,
                 (None, _, other) => return Err(ProtocolError::NoWord(char::from(other))),
             };
-            if !is_taken {
+            if !is_complete {
                 break;
             }
             if self.missing == 0 {
@@ -116,13 +117,13 @@ impl CommandReader {
         Ok(None)
     }
 
-    /// The memory of an unfinished command, in bytes.
+    /// Returns the memory held for the incomplete command, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes + self.argv.len() * ARGUMENT_BYTES + self.unfinished.capacity()
     }
 
-    /// Whether a part of a command has arrived.
+    /// Whether a command has been partially received.
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.missing > 0 || !self.unfinished.is_empty()
@@ -148,15 +149,15 @@ impl CommandReader {
         let Some(length) = self.take_number(received, ProtocolError::Length)? else {
             return Ok(false);
         };
-        let room = limits.bytes_max.saturating_sub(self.bytes);
+        let remaining = limits.bytes_max.saturating_sub(self.bytes);
         let length = usize::try_from(length)
             .ok()
-            .filter(|length| *length <= room);
+            .filter(|length| *length <= remaining);
         self.length = Some(length.ok_or(ProtocolError::Length)?);
         Ok(true)
     }
 
-    /// Takes an argument, and the two bytes of the line break after it.
+    /// Reads an argument and its trailing CRLF. Returns whether it is complete.
     fn take_argument(&mut self, received: &mut &[u8], length: usize) -> bool {
         let argument = &mut self.unfinished;
         let (arrived, rest) = received.split_at(received.len().min(length + 2 - argument.len()));
@@ -171,11 +172,13 @@ impl CommandReader {
         }
         self.argv
             .push(Bytes::from(std::mem::take(argument)).slice(..length));
-        (self.length, self.bytes, self.missing) = (None, self.bytes + length, self.missing - 1);
+        self.length = None;
+        self.bytes += length;
+        self.missing -= 1;
         true
     }
 
-    /// Takes a command that is a line.
+    /// Reads an inline command.
     fn take_inline(
         &mut self,
         received: &mut &[u8],
@@ -190,7 +193,7 @@ impl CommandReader {
         })
     }
 
-    /// Takes a line with a number after its first byte.
+    /// Reads a header line: a type byte followed by a number.
     fn take_number(
         &mut self,
         received: &mut &[u8],
@@ -203,7 +206,7 @@ impl CommandReader {
         })
     }
 
-    /// Takes a line of fewer than `max` bytes, and parses it without its end.
+    /// Reads a line of fewer than `max` bytes, and parses it without its terminator.
     fn take_line<T>(
         &mut self,
         received: &mut &[u8],
@@ -211,19 +214,24 @@ impl CommandReader {
         too_long: ProtocolError,
         parse: impl FnOnce(&[u8]) -> Result<T, ProtocolError>,
     ) -> Result<Option<T>, ProtocolError> {
-        let room = max.saturating_sub(self.unfinished.len());
-        let Some(end) = received.iter().take(room).position(|byte| *byte == b'\n') else {
-            if received.len() >= room {
+        let remaining = max.saturating_sub(self.unfinished.len());
+        let Some(end) = received
+            .iter()
+            .take(remaining)
+            .position(|byte| *byte == b'\n')
+        else {
+            if received.len() >= remaining {
                 return Err(too_long);
             }
             self.unfinished.extend_from_slice(std::mem::take(received));
             return Ok(None);
         };
-        let (mut line, mut begun) = (&received[..end], std::mem::take(&mut self.unfinished));
+        let mut line = &received[..end];
+        let mut buffered = std::mem::take(&mut self.unfinished);
         *received = &received[end + 1..];
-        if !begun.is_empty() {
-            begun.extend_from_slice(line);
-            line = &begun;
+        if !buffered.is_empty() {
+            buffered.extend_from_slice(line);
+            line = &buffered;
         }
         parse(line.strip_suffix(b"\r").unwrap_or(line)).map(Some)
     }

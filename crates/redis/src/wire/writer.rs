@@ -4,9 +4,10 @@ use std::fmt::{Display, Write as _};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::{Reply, double_text};
+use crate::{Reply, format_double};
 
-/// The size of a piece, in bytes. A longer text is a piece of its own, and is not copied.
+/// The target size of an output chunk, in bytes. A longer bulk string is yielded as its own chunk,
+/// without copying.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// The version of the protocol that a client speaks.
@@ -19,23 +20,23 @@ pub enum Version {
     Resp3,
 }
 
-/// Writes replies. It is an iterator over pieces of their bytes, and the work for one piece is
-/// bounded. It frees each reply as soon as it is written.
+/// Serializes replies as an iterator over byte chunks, with bounded work per chunk. Each reply is
+/// freed as soon as it is written.
 #[derive(Debug)]
 pub struct ReplyWriter {
     version: Version,
-    /// Whether the lists are messages of subscriptions.
+    /// Whether arrays are pub/sub push messages.
     is_push: bool,
     /// The unwritten replies and open lists, innermost last. The flag indicates whether each pair
     /// in the list is written as a nested list.
     lists: Vec<(std::vec::IntoIter<Reply>, bool)>,
-    /// A long text, which follows the last piece.
+    /// A large bulk string to yield after the current chunk.
     text: Option<Bytes>,
     out: BytesMut,
 }
 
 impl ReplyWriter {
-    /// Writes these replies. `is_push` says whether they are messages of subscriptions.
+    /// Creates a writer for these replies. `is_push` marks them as pub/sub messages.
     #[must_use]
     pub fn new(replies: Vec<Reply>, version: Version, is_push: bool) -> ReplyWriter {
         ReplyWriter {
@@ -48,20 +49,20 @@ impl ReplyWriter {
     }
 
     fn put(&mut self, reply: Reply) {
-        let is_new = self.version == Version::Resp3;
+        let is_resp3 = self.version == Version::Resp3;
         match reply {
-            Reply::Nil | Reply::NilArray if is_new => self.line('_', ""),
-            Reply::Nil => self.line('$', -1),
-            Reply::NilArray => self.line('*', -1),
-            Reply::Simple(text) => self.line('+', text),
-            Reply::Error(error) => self.line('-', error),
-            Reply::Int(number) => self.line(':', number),
-            Reply::Bool(is_set) if is_new => self.line('#', if is_set { 't' } else { 'f' }),
-            Reply::Bool(is_set) => self.line(':', u8::from(is_set)),
-            Reply::Double(number) if is_new => self.line(',', double_text(number)),
-            Reply::Double(number) => self.put(Reply::bulk(double_text(number))),
+            Reply::Nil | Reply::NilArray if is_resp3 => self.put_line('_', ""),
+            Reply::Nil => self.put_line('$', -1),
+            Reply::NilArray => self.put_line('*', -1),
+            Reply::Simple(text) => self.put_line('+', text),
+            Reply::Error(error) => self.put_line('-', error),
+            Reply::Int(number) => self.put_line(':', number),
+            Reply::Bool(is_set) if is_resp3 => self.put_line('#', if is_set { 't' } else { 'f' }),
+            Reply::Bool(is_set) => self.put_line(':', u8::from(is_set)),
+            Reply::Double(number) if is_resp3 => self.put_line(',', format_double(number)),
+            Reply::Double(number) => self.put(Reply::bulk(format_double(number))),
             Reply::Bulk(bytes) => {
-                self.line('$', bytes.len());
+                self.put_line('$', bytes.len());
                 if bytes.len() > PIECE_BYTES {
                     self.text = Some(bytes);
                 } else {
@@ -69,31 +70,35 @@ impl ReplyWriter {
                     self.out.put_slice(b"\r\n");
                 }
             }
-            Reply::Array(all) if is_new && self.is_push => self.list('>', all.len(), all),
-            Reply::Map(all) if is_new => self.list('%', all.len() / 2, all),
-            Reply::Set(all) if is_new => self.list('~', all.len(), all),
-            Reply::Pairs(all) if is_new => {
-                self.line('*', all.len() / 2);
-                self.lists.push((all.into_iter(), true));
+            Reply::Array(items) if is_resp3 && self.is_push => {
+                self.begin_aggregate('>', items.len(), items)
             }
-            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) | Reply::Set(all) => {
-                self.list('*', all.len(), all)
+            Reply::Map(items) if is_resp3 => self.begin_aggregate('%', items.len() / 2, items),
+            Reply::Set(items) if is_resp3 => self.begin_aggregate('~', items.len(), items),
+            Reply::Pairs(items) if is_resp3 => {
+                self.put_line('*', items.len() / 2);
+                self.lists.push((items.into_iter(), true));
+            }
+            Reply::Array(items) | Reply::Map(items) | Reply::Pairs(items) | Reply::Set(items) => {
+                self.begin_aggregate('*', items.len(), items)
             }
         }
     }
 
-    fn list(&mut self, mark: char, count: usize, all: Vec<Reply>) {
-        self.line(mark, count);
-        self.lists.push((all.into_iter(), false));
+    fn begin_aggregate(&mut self, type_byte: char, count: usize, items: Vec<Reply>) {
+        self.put_line(type_byte, count);
+        self.lists.push((items.into_iter(), false));
     }
 
-    fn line(&mut self, mark: char, text: impl Display) {
+    fn put_line(&mut self, type_byte: char, text: impl Display) {
         let start = self.out.len();
-        write!(self.out, "{mark}{text}").expect("the buffer grows");
-        // A line break would end the reply.
-        let breaks = self.out[start..].iter_mut();
-        let breaks = breaks.filter(|byte| matches!(byte, b'\r' | b'\n'));
-        breaks.for_each(|byte| *byte = b' ');
+        write!(self.out, "{type_byte}{text}").expect("the buffer grows");
+        // Replace line breaks, which would terminate the reply early.
+        for byte in &mut self.out[start..] {
+            if matches!(*byte, b'\r' | b'\n') {
+                *byte = b' ';
+            }
+        }
         self.out.put_slice(b"\r\n");
     }
 }
@@ -112,7 +117,7 @@ impl Iterator for ReplyWriter {
         {
             match list.next() {
                 Some(reply) if *has_pairs && list.len() % 2 == 1 => {
-                    self.line('*', 2);
+                    self.put_line('*', 2);
                     self.put(reply);
                 }
                 Some(reply) => self.put(reply),
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_not_copied() {
+    fn large_bulk_string_is_not_copied() {
         let text = Bytes::from(vec![b'x'; 100_000]);
         let pieces = pieces(Reply::Bulk(text.clone()), Version::Resp2);
         assert_eq!(pieces, ["$100000\r\n".into(), text.clone(), "\r\n".into()]);
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_written_in_pieces() {
+    fn large_array_is_written_in_chunks() {
         let pieces = pieces(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Resp2);
         assert!(pieces.iter().all(|piece| piece.len() < PIECE_BYTES + 10));
         assert_eq!(pieces.concat().len(), "*100000\r\n".len() + 400_000);

@@ -1,4 +1,4 @@
-//! Availability: which reads and writes fail now, and whether the next layout can be chosen.
+//! Availability: which reads and writes currently fail, and whether a layout change has a quorum.
 //!
 //! A replica counts only if it may serve or vote (`permissions`). The result covers plain gets and
 //! puts with default bucket quorums, as seen by the queried node.
@@ -53,8 +53,8 @@ pub struct Outage {
 }
 
 impl Availability {
-    /// Full availability, if all nodes have responded and may do everything. In any other case, it
-    /// takes [`Availability::new`] to find out.
+    /// Returns full availability if all nodes have responded and none is restricted. Otherwise
+    /// returns `None`, and the caller must use [`Availability::new`].
     pub(crate) fn if_unrestricted(status: &ClusterStatus, layout: &Layout) -> Option<Self> {
         let is_unrestricted =
             status.silent.is_empty() && status.nodes.iter().all(permissions::is_unrestricted);
@@ -65,24 +65,25 @@ impl Availability {
         })
     }
 
-    /// `cut_off` are the nodes without a status that other nodes still reach.
+    /// `cut_off` holds the nodes that reported no status, but are reachable from other nodes.
     pub(crate) fn new(
         status: &ClusterStatus,
         known: &NodeLayoutStatus,
         cut_off: &BTreeSet<NodeId>,
     ) -> Self {
-        let (live, permissions) = (&known.live, NodeCapabilities::new(status, cut_off));
+        let live = &known.live;
+        let permissions = NodeCapabilities::new(status, cut_off);
         let mut outages = Vec::new();
-        // A keyspace without replicas has its own warning.
-        let sets = known.keyspaces.iter();
-        for named in
-            sets.filter(|named| live.coverage(&named.keyspace) != KeyspaceCoverage::NoReplicas)
-        {
-            outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
+        for named in &known.keyspaces {
+            // A keyspace without replicas has its own warning.
+            if live.coverage(&named.keyspace) != KeyspaceCoverage::NoReplicas {
+                outages.extend(outages_of(named, &status.bucket_groups, live, &permissions));
+            }
         }
         let members = live.newest().nodes();
-        let voters = members.iter();
-        let voters = voters.filter(|node| permissions.may_vote_on_layouts(node.id));
+        let voters = members
+            .iter()
+            .filter(|node| permissions.may_vote_on_layouts(node.id));
         Availability {
             partitions: live.current.partitions(),
             outages,
@@ -91,17 +92,19 @@ impl Availability {
     }
 }
 
-/// The outages of one keyspace. Regions with the same failures share one.
+/// Returns the outages of one keyspace. Regions with equal failure counts share an entry.
 fn outages_of(
     named: &NamedKeyspace,
     groups: &[BucketGroup],
     live: &LiveLayouts,
     permissions: &NodeCapabilities<'_>,
 ) -> Vec<Outage> {
-    let (set, id) = (&named.keyspace, named.keyspace.id());
-    let (mut regions, mut fallbacks) = (BTreeSet::new(), BTreeMap::new());
+    let keyspace = &named.keyspace;
+    let id = named.keyspace.id();
+    let mut regions = BTreeSet::new();
+    let mut fallbacks = BTreeMap::new();
     for layout in live.all() {
-        let replication = layout.replication(set);
+        let replication = layout.replication(keyspace);
         for node in layout.nodes() {
             if permissions.is_running(node.id) {
                 regions.insert(node.region.as_str());
@@ -112,8 +115,11 @@ fn outages_of(
         }
     }
     let fallbacks: Vec<&NodeSpec> = fallbacks.into_values().collect();
-    let replicas = |at| PartitionReplicas::new(live, permissions, &fallbacks, set, Partition(at));
-    let partitions = Vec::from_iter((0..live.current.partitions()).map(replicas));
+    let partitions: Vec<_> = (0..live.current.partitions())
+        .map(|index| {
+            PartitionReplicas::new(live, permissions, &fallbacks, keyspace, Partition(index))
+        })
+        .collect();
 
     let mut outages = Vec::new();
     for group in groups.iter().filter(|group| group.keyspace == id) {
@@ -121,13 +127,15 @@ fn outages_of(
         for region in &regions {
             let failures = FailureCounts::count(&partitions, group.quorums, region);
             if failures != FailureCounts::default() {
-                let alike = by_failures.entry(failures).or_default();
-                alike.push((*region).to_owned());
+                by_failures
+                    .entry(failures)
+                    .or_default()
+                    .push((*region).to_owned());
             }
         }
         outages.extend(by_failures.into_iter().map(|(failures, regions)| Outage {
             keyspace: named.name.clone(),
-            linearizable: set.is_linearizable,
+            linearizable: keyspace.is_linearizable,
             buckets: group.names.clone(),
             bucket_count: group.count,
             regions,
@@ -139,7 +147,7 @@ fn outages_of(
     outages
 }
 
-/// The numbers of partitions in which the requests of one region fail.
+/// The number of partitions in which each request type fails for the clients of one region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct FailureCounts {
     reads: u16,

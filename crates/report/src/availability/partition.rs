@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{BucketQuorums, LiveLayouts, Quorum, VnodeId};
-use quorate_ring::{Keyspace, Layout, NodeId, NodeSpec, Partition};
+use quorate_ring::{Keyspace, NodeId, NodeSpec, Partition};
 
 use super::permissions::{Capability, NodeCapabilities};
 
@@ -12,7 +12,7 @@ use super::permissions::{Capability, NodeCapabilities};
 pub(super) struct PartitionReplicas<'a> {
     live: &'a LiveLayouts,
     permissions: &'a NodeCapabilities<'a>,
-    /// The nodes that may store hints of the set.
+    /// The nodes that may store hints for the keyspace.
     fallbacks: &'a [&'a NodeSpec],
     vnode: VnodeId,
     is_linearizable: bool,
@@ -22,7 +22,7 @@ pub(super) struct PartitionReplicas<'a> {
     read_layout: usize,
 }
 
-/// One quorum of a request.
+/// One of the quorums that a request must meet.
 #[derive(Clone, Copy)]
 struct QuorumRequirement<'a> {
     quorum: Quorum,
@@ -37,43 +37,56 @@ impl<'a> PartitionReplicas<'a> {
         live: &'a LiveLayouts,
         permissions: &'a NodeCapabilities<'a>,
         fallbacks: &'a [&'a NodeSpec],
-        set: &Keyspace,
+        keyspace: &Keyspace,
         partition: Partition,
     ) -> Self {
-        let primaries = |layout: &Layout| {
-            let ids = layout.primaries(partition, set).into_iter();
-            Vec::from_iter(ids.filter_map(|id| live.node(id)))
+        let by_layout: Vec<Vec<_>> = live
+            .all()
+            .map(|layout| {
+                layout
+                    .primaries(partition, keyspace)
+                    .into_iter()
+                    .filter_map(|id| live.node(id))
+                    .collect()
+            })
+            .collect();
+        let last_complete = live.changes.iter().rposition(|change| change.is_complete());
+        let preferred = last_complete.map_or(0, |index| index + 1);
+        let has_survivor =
+            |index: usize| by_layout[index].iter().any(|node| !live.is_dead(node.id));
+        let read_layout = if has_survivor(preferred) {
+            preferred
+        } else {
+            (0..by_layout.len())
+                .rfind(|&index| has_survivor(index))
+                .unwrap_or(preferred)
         };
-        let by_layout = Vec::from_iter(live.all().map(primaries));
-        let complete = live.changes.iter().rposition(|change| change.is_complete());
-        let read = complete.map_or(0, |at| at + 1);
-        let has_survivor = |at: &usize| by_layout[*at].iter().any(|node| !live.is_dead(node.id));
-        let latest = || (0..by_layout.len()).rfind(has_survivor);
-        let read_layout = Some(read).filter(has_survivor).or_else(latest);
         PartitionReplicas {
             live,
             permissions,
             fallbacks,
             vnode: VnodeId {
                 partition,
-                keyspace: set.id(),
+                keyspace: keyspace.id(),
             },
-            is_linearizable: set.is_linearizable,
-            read_layout: read_layout.unwrap_or(read),
+            is_linearizable: keyspace.is_linearizable,
+            read_layout,
             by_layout,
         }
     }
 
-    /// Whether a get succeeds that a client sends to a node of `region`.
+    /// Whether a get sent to a node in `region` would succeed.
     pub(super) fn can_read(&self, quorums: BucketQuorums, region: &str) -> bool {
         if self.is_linearizable && !self.has_consensus(Capability::Vote) {
             return false;
         }
         let readers = self.readers();
-        self.in_coordinating_region(quorums, region, |region| {
+        self.succeeds_in_coordinating_region(quorums, region, |region| {
             let needed = |quorum| -> usize {
-                let groups = self.groups(readers, quorum, region).into_iter();
-                groups.map(|group| group.needed).sum()
+                self.groups(readers, quorum, region)
+                    .into_iter()
+                    .map(|group| group.needed)
+                    .sum()
             };
             let permission = if needed(quorums.r) > 1 || needed(quorums.pr) > 0 {
                 Capability::QuorumRead
@@ -81,35 +94,36 @@ impl<'a> PartitionReplicas<'a> {
                 Capability::WeakRead
             };
             let is_met = |quorum, sloppy| {
-                let demand = QuorumRequirement {
+                let requirement = QuorumRequirement {
                     quorum,
                     permission,
                     sloppy,
                     region,
                 };
-                self.is_met(readers, demand)
+                self.is_met(readers, requirement)
             };
-            // Fallbacks alone do not know the value of a key.
+            // At least one primary must respond, because fallbacks do not hold the key's full
+            // state.
             readers.iter().any(|node| self.allows(node.id, permission))
                 && is_met(quorums.r, quorums.sloppy)
                 && is_met(quorums.pr, false)
         })
     }
 
-    /// Whether a put succeeds that a client sends to a node of `region`.
+    /// Whether a put sent to a node in `region` would succeed.
     pub(super) fn can_write(&self, quorums: BucketQuorums, region: &str) -> bool {
         if self.is_linearizable && !self.has_consensus(Capability::VoteOnWrite) {
             return false;
         }
-        self.in_coordinating_region(quorums, region, |region| {
+        self.succeeds_in_coordinating_region(quorums, region, |region| {
             let is_met = |quorum, sloppy| {
-                let demand = QuorumRequirement {
+                let requirement = QuorumRequirement {
                     quorum,
                     permission: Capability::Write,
                     sloppy,
                     region,
                 };
-                self.is_met_in_all_layouts(demand)
+                self.is_met_in_all_layouts(requirement)
             };
             self.has_write_coordinator(quorums, region)
                 && is_met(quorums.w, quorums.sloppy)
@@ -132,8 +146,9 @@ impl<'a> PartitionReplicas<'a> {
         if candidates.is_empty() {
             candidates.extend(self.fallbacks);
         }
-        let mut candidates = candidates.iter();
-        candidates.any(|node| self.allows(node.id, Capability::CoordinateWrite))
+        candidates
+            .iter()
+            .any(|node| self.allows(node.id, Capability::CoordinateWrite))
     }
 
     fn readers(&self) -> &[&'a NodeSpec] {
@@ -146,8 +161,9 @@ impl<'a> PartitionReplicas<'a> {
 
     /// Whether there is a proposer, and a majority of voters in each live layout (rule L11).
     fn has_consensus(&self, permission: Capability) -> bool {
-        let mut readers = self.readers().iter();
-        readers.any(|node| self.allows(node.id, Capability::Propose))
+        self.readers()
+            .iter()
+            .any(|node| self.allows(node.id, Capability::Propose))
             && self.is_met_in_all_layouts(QuorumRequirement {
                 quorum: Quorum::Majority,
                 permission,
@@ -156,51 +172,62 @@ impl<'a> PartitionReplicas<'a> {
             })
     }
 
-    /// Checks a request for the region whose quorum counts. That is the client's region, unless the
-    /// request is sloppy and all primaries there are down. It then goes to another region.
-    fn in_coordinating_region(
+    /// Evaluates `succeeds` for the region that coordinates the request. This is the client's
+    /// region, unless the request is sloppy and all primaries there are down, in which case it is
+    /// forwarded to another region.
+    fn succeeds_in_coordinating_region(
         &self,
         quorums: BucketQuorums,
         region: &str,
         succeeds: impl Fn(&str) -> bool,
     ) -> bool {
-        let readers = self.readers().iter();
-        let running = Vec::from_iter(readers.filter(|node| self.permissions.is_running(node.id)));
-        let has_copies = self.readers().iter().any(|node| node.region == region);
-        let moves = quorums.sloppy
-            && has_copies
+        let running: Vec<_> = self
+            .readers()
+            .iter()
+            .filter(|node| self.permissions.is_running(node.id))
+            .collect();
+        let has_replicas = self.readers().iter().any(|node| node.region == region);
+        let is_forwarded = quorums.sloppy
+            && has_replicas
             && !running.is_empty()
             && running.iter().all(|node| node.region != region);
-        if moves {
+        if is_forwarded {
             running.iter().any(|node| succeeds(&node.region))
         } else {
             succeeds(region)
         }
     }
 
-    fn is_met_in_all_layouts(&self, demand: QuorumRequirement<'_>) -> bool {
-        let mut layouts = self.by_layout.iter().filter(|all| !all.is_empty());
-        layouts.all(|primaries| self.is_met(primaries, demand))
+    fn is_met_in_all_layouts(&self, requirement: QuorumRequirement<'_>) -> bool {
+        self.by_layout
+            .iter()
+            .filter(|primaries| !primaries.is_empty())
+            .all(|primaries| self.is_met(primaries, requirement))
     }
 
-    fn is_met(&self, primaries: &[&'a NodeSpec], demand: QuorumRequirement<'_>) -> bool {
-        let groups = self.groups(primaries, demand.quorum, demand.region);
+    fn is_met(&self, primaries: &[&'a NodeSpec], requirement: QuorumRequirement<'_>) -> bool {
+        let groups = self.groups(primaries, requirement.quorum, requirement.region);
         groups.iter().all(|group| {
-            let members = group.members.iter();
-            let usable = members.filter(|node| self.allows(node.id, demand.permission));
+            let usable = group
+                .members
+                .iter()
+                .filter(|node| self.allows(node.id, requirement.permission));
             let missing = group.needed.saturating_sub(usable.count());
             missing == 0
-                || (demand.sloppy
+                || (requirement.sloppy
                     && !self.is_linearizable
-                    && self.has_fallbacks(missing, group.region, demand.permission))
+                    && self.has_fallbacks(missing, group.region, requirement.permission))
         })
     }
 
-    /// Whether this many machines without a replica have a node that can act as a fallback.
+    /// Whether at least `count` machines without a replica have a node that can act as a fallback.
     fn has_fallbacks(&self, count: usize, region: Option<&str>, permission: Capability) -> bool {
-        let replicas = self.by_layout.iter().flatten();
-        let replicas = replicas.filter(|node| !self.live.is_dead(node.id));
-        let mut machines = BTreeSet::from_iter(replicas.map(|node| node.machine_name()));
+        let replicas = self
+            .by_layout
+            .iter()
+            .flatten()
+            .filter(|node| !self.live.is_dead(node.id));
+        let mut machines: BTreeSet<_> = replicas.map(|node| node.machine_name()).collect();
         let usable = self.fallbacks.iter().filter(|node| {
             region.is_none_or(|region| node.region == region)
                 && self.allows(node.id, permission)
@@ -209,7 +236,7 @@ impl<'a> PartitionReplicas<'a> {
         usable.take(count).count() == count
     }
 
-    /// The groups of primaries that a quorum consists of.
+    /// Splits a quorum into groups of primaries, each with its own required count.
     fn groups(
         &self,
         primaries: &[&'a NodeSpec],
@@ -219,13 +246,20 @@ impl<'a> PartitionReplicas<'a> {
         let count = primaries.len();
         let all = |needed: usize| self.group(primaries.to_vec(), needed.min(count), None);
         let majority_in = |region: &'a str| {
-            let members = primaries.iter().copied();
-            let members = Vec::from_iter(members.filter(|node| node.region == region));
+            let members: Vec<_> = primaries
+                .iter()
+                .copied()
+                .filter(|node| node.region == region)
+                .collect();
             let needed = members.len() / 2 + 1;
             self.group(members, needed, Some(region))
         };
         let majority = count / 2 + 1;
-        let regions = BTreeSet::from_iter(primaries.iter().copied().map(|n| n.region.as_str()));
+        let regions: BTreeSet<_> = primaries
+            .iter()
+            .copied()
+            .map(|n| n.region.as_str())
+            .collect();
         match quorum {
             // A linearizable bucket needs at least a majority of all primaries (rule L2).
             Quorum::Count(needed) if self.is_linearizable => {
@@ -234,23 +268,26 @@ impl<'a> PartitionReplicas<'a> {
             Quorum::Count(needed) => vec![all(usize::from(needed))],
             Quorum::Majority => vec![all(majority)],
             Quorum::All => vec![all(count)],
-            Quorum::Local => match regions.get(region).filter(|_| !self.is_linearizable) {
-                Some(region) => vec![majority_in(region)],
-                None => vec![all(majority)],
+            Quorum::Local => match regions.get(region) {
+                Some(region) if !self.is_linearizable => vec![majority_in(region)],
+                _ => vec![all(majority)],
             },
             Quorum::Each => regions.into_iter().map(majority_in).collect(),
         }
     }
 
-    /// If the members that are not dead are no majority, all of them together are enough.
+    /// Builds a group. If the surviving members are not a majority, the required count is capped at
+    /// their number.
     fn group(
         &self,
         members: Vec<&'a NodeSpec>,
         needed: usize,
         region: Option<&'a str>,
     ) -> QuorumGroup<'a> {
-        let alive = members.iter().filter(|node| !self.live.is_dead(node.id));
-        let alive = alive.count();
+        let alive = members
+            .iter()
+            .filter(|node| !self.live.is_dead(node.id))
+            .count();
         let has_majority = alive > members.len() / 2;
         QuorumGroup {
             needed: if has_majority {
@@ -264,10 +301,10 @@ impl<'a> PartitionReplicas<'a> {
     }
 }
 
-/// Primaries of which a quorum needs some.
+/// A group of primaries, of which `needed` must respond.
 struct QuorumGroup<'a> {
     members: Vec<&'a NodeSpec>,
     needed: usize,
-    /// The region of all members, if only fallbacks from there can replace them.
+    /// The region from which fallbacks must come, if the group is limited to one region.
     region: Option<&'a str>,
 }

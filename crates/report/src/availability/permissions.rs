@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, KeyspaceStatus, LifecycleState, NodeStatus, VnodeId};
+use quorate_protocol::{ClusterStatus, LifecycleState, NodeStatus, VnodeId};
 use quorate_ring::NodeId;
 
 // ---- Nodes ----
@@ -37,13 +37,15 @@ fn may_propose(node: &NodeStatus) -> bool {
 
 /// Whether a node and all its vnodes have every permission.
 pub(super) fn is_unrestricted(node: &NodeStatus) -> bool {
-    let is_intact = |set: &KeyspaceStatus| set.recovering.is_empty() && set.non_voting.is_empty();
     may_serve_weak_reads(node)
         && may_serve_quorum_reads(node)
         && may_accept_writes(node)
         && may_propose(node)
         && may_vote_on_layouts(node)
-        && node.keyspaces.iter().all(is_intact)
+        && node
+            .keyspaces
+            .iter()
+            .all(|keyspace| keyspace.recovering.is_empty() && keyspace.non_voting.is_empty())
 }
 
 // ---- Vnodes ----
@@ -51,15 +53,15 @@ pub(super) fn is_unrestricted(node: &NodeStatus) -> bool {
 /// The capability that a request requires of a replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Capability {
-    /// To serve a read with `r=1`.
+    /// Serve a read with `r=1`.
     WeakRead,
     QuorumRead,
-    /// To store a write that any node coordinates.
+    /// Store a write as a replica.
     Write,
     CoordinateWrite,
-    /// To vote in a round of Paxos that stores no values.
+    /// Vote in a Paxos round that stores no values.
     Vote,
-    /// To vote in a round of Paxos that stores values.
+    /// Vote in a Paxos round that stores values.
     VoteOnWrite,
     Propose,
 }
@@ -67,7 +69,7 @@ pub(super) enum Capability {
 /// The permissions of all nodes.
 pub(super) struct NodeCapabilities<'a> {
     statuses: BTreeMap<NodeId, &'a NodeStatus>,
-    /// Nodes without a status that other nodes still reach. They count as healthy.
+    /// Nodes that reported no status, but are reachable from other nodes. They count as healthy.
     cut_off: &'a BTreeSet<NodeId>,
 }
 
@@ -98,13 +100,16 @@ impl<'a> NodeCapabilities<'a> {
     /// Whether a node has a permission for a vnode, as a primary or as a fallback.
     pub(super) fn allows(&self, node: NodeId, vnode: VnodeId, permission: Capability) -> bool {
         self.check(node, |node| {
-            let set = node
+            let keyspace = node
                 .keyspaces
                 .iter()
-                .find(|set| set.keyspace == vnode.keyspace);
-            let lists = |partitions: &[u16]| partitions.binary_search(&vnode.partition.0).is_ok();
-            let is_complete = !set.is_some_and(|set| lists(&set.recovering));
-            let is_voter = may_vote(node) && !set.is_some_and(|set| lists(&set.non_voting));
+                .find(|keyspace| keyspace.keyspace == vnode.keyspace);
+            let contains_partition =
+                |partitions: &[u16]| partitions.binary_search(&vnode.partition.0).is_ok();
+            let is_complete =
+                !keyspace.is_some_and(|keyspace| contains_partition(&keyspace.recovering));
+            let is_voter = may_vote(node)
+                && !keyspace.is_some_and(|keyspace| contains_partition(&keyspace.non_voting));
             match permission {
                 Capability::WeakRead => may_serve_weak_reads(node) && is_complete,
                 Capability::QuorumRead => may_serve_quorum_reads(node) && is_complete,

@@ -1,7 +1,7 @@
 use quorate_protocol::{KeyspaceStatus, LayoutChange, LifecycleState, NodeStatus, ProposedLayout};
 
 use super::*;
-use crate::fixtures::{first, known, nodes, status};
+use crate::fixtures::{first_layout, layout_status, nodes, status};
 
 const DEFAULTS: BucketQuorums = BucketQuorums {
     r: Quorum::Local,
@@ -22,9 +22,9 @@ struct Cluster {
 
 impl Cluster {
     fn eventual(regions: &[&str]) -> Cluster {
-        let layout = first(regions);
+        let layout = first_layout(regions);
         Cluster {
-            known: known(&[&layout]),
+            known: layout_status(&[&layout]),
             status: status(&layout),
             quorums: DEFAULTS,
             cut_off: BTreeSet::new(),
@@ -38,8 +38,11 @@ impl Cluster {
     }
 
     fn node(&mut self, id: u64) -> &mut NodeStatus {
-        let mut nodes = self.status.nodes.iter_mut();
-        nodes.find(|node| node.id == id).unwrap()
+        self.status
+            .nodes
+            .iter_mut()
+            .find(|node| node.id == id)
+            .unwrap()
     }
 
     fn stop(&mut self, id: u64) {
@@ -47,11 +50,12 @@ impl Cluster {
         self.status.silent.push(format!("node-{id}"));
     }
 
-    /// The first partitions of a node recover, and the first few of them do not vote.
-    fn recover(&mut self, id: u64, recovering: u16, non_voting: u16) {
-        let set = self.known.keyspaces[0].keyspace.id();
+    /// Marks the node's first `recovering` partitions as recovering, and its first `non_voting`
+    /// partitions as non-voting.
+    fn mark_recovering(&mut self, id: u64, recovering: u16, non_voting: u16) {
+        let keyspace = self.known.keyspaces[0].keyspace.id();
         self.node(id).keyspaces = vec![KeyspaceStatus {
-            keyspace: set,
+            keyspace,
             bytes: 0,
             keyspace_purge: None,
             recovering: (0..recovering).collect(),
@@ -59,7 +63,7 @@ impl Cluster {
         }];
     }
 
-    /// Begins a change to nodes in these regions. The new ones run.
+    /// Starts a layout change to nodes in these regions. The new nodes are running.
     fn change_to(&mut self, regions: &[&str], dead: &[u64]) {
         let mut members = nodes(regions);
         members.retain(|node| !dead.contains(&node.id.0));
@@ -84,8 +88,8 @@ impl Cluster {
         availability
     }
 
-    /// The partitions in which reads, reads with `r=1`, and writes fail.
-    fn failing(&self) -> [u16; 3] {
+    /// Returns the number of partitions in which reads, reads with `r=1`, and writes fail.
+    fn failing_partitions(&self) -> [u16; 3] {
         match &self.availability().outages[..] {
             [] => [0; 3],
             [one] => [one.failing_reads, one.failing_r1_reads, one.failing_writes],
@@ -98,37 +102,37 @@ impl Cluster {
 fn two_of_three_nodes_down_leave_only_weak_eventual_reads() {
     let eventual = (Cluster::eventual(&["eu"; 3]), [256, 0, 256]);
     let linearizable = (Cluster::linearizable(&["eu"; 3]), [256; 3]);
-    for (mut c, failing) in [eventual, linearizable] {
+    for (mut c, expected) in [eventual, linearizable] {
         c.stop(3);
-        assert_eq!(c.failing(), [0; 3]);
+        assert_eq!(c.failing_partitions(), [0; 3]);
         assert!(c.availability().can_change_layout);
         c.stop(2);
-        assert_eq!(c.failing(), failing);
+        assert_eq!(c.failing_partitions(), expected);
         assert!(!c.availability().can_change_layout);
         c.cut_off.insert(NodeId(2));
-        assert_eq!(c.failing(), [0; 3]);
+        assert_eq!(c.failing_partitions(), [0; 3]);
     }
 }
 
 #[test]
 fn a_recovering_replica_accepts_writes_but_serves_no_reads() {
     let mut c = Cluster::eventual(&["eu"; 3]);
-    c.recover(2, 100, 0);
-    assert_eq!(c.failing(), [0; 3]);
-    c.recover(3, 40, 0);
-    assert_eq!(c.failing(), [40, 0, 0]);
+    c.mark_recovering(2, 100, 0);
+    assert_eq!(c.failing_partitions(), [0; 3]);
+    c.mark_recovering(3, 40, 0);
+    assert_eq!(c.failing_partitions(), [40, 0, 0]);
     c.stop(1);
-    assert_eq!(c.failing(), [100, 40, 0]);
+    assert_eq!(c.failing_partitions(), [100, 40, 0]);
 }
 
 #[test]
 fn an_unverified_node_serves_no_quorum_reads_and_does_not_vote() {
     let eventual = (Cluster::eventual(&["eu"; 3]), [256, 0, 0]);
     let linearizable = (Cluster::linearizable(&["eu"; 3]), [256; 3]);
-    for (mut c, failing) in [eventual, linearizable] {
+    for (mut c, expected) in [eventual, linearizable] {
         c.node(1).maintenance.state = LifecycleState::Verifying;
         c.node(2).maintenance.state = LifecycleState::Verifying;
-        assert_eq!(c.failing(), failing);
+        assert_eq!(c.failing_partitions(), expected);
         assert!(!c.availability().can_change_layout);
     }
 }
@@ -138,9 +142,9 @@ fn waiting_and_syncing_nodes_store_writes_but_do_not_coordinate_them() {
     let mut c = Cluster::eventual(&["eu", "eu", "eu", "us", "us", "us"]);
     c.node(1).maintenance.state = LifecycleState::Waiting;
     c.node(2).maintenance.state = LifecycleState::Syncing;
-    assert_eq!(c.failing(), [256, 0, 0]);
+    assert_eq!(c.failing_partitions(), [256, 0, 0]);
     c.stop(3);
-    assert_eq!(c.failing(), [256, 0, 256]);
+    assert_eq!(c.failing_partitions(), [256, 0, 256]);
     assert_eq!(c.availability().outages[0].regions, ["eu"]);
 }
 
@@ -149,7 +153,7 @@ fn learners_serve_requests_but_cannot_change_the_layout() {
     let mut c = Cluster::linearizable(&["eu"; 3]);
     c.node(1).maintenance.state = LifecycleState::Learner;
     c.node(2).maintenance.state = LifecycleState::Learner;
-    assert_eq!(c.failing(), [0; 3]);
+    assert_eq!(c.failing_partitions(), [0; 3]);
     assert!(!c.availability().can_change_layout);
 }
 
@@ -157,9 +161,9 @@ fn learners_serve_requests_but_cannot_change_the_layout() {
 fn full_and_failed_disks_accept_no_writes() {
     for mut c in [Cluster::eventual, Cluster::linearizable].map(|new| new(&["eu"; 3])) {
         c.node(1).disk_reserve_bytes = 1;
-        assert_eq!(c.failing(), [0; 3]);
+        assert_eq!(c.failing_partitions(), [0; 3]);
         c.node(2).has_failed_disk = true;
-        assert_eq!(c.failing(), [0, 0, 256]);
+        assert_eq!(c.failing_partitions(), [0, 0, 256]);
     }
 }
 
@@ -168,24 +172,24 @@ fn fallbacks_count_only_in_sloppy_quorums() {
     let mut c = Cluster::eventual(&["eu"; 5]);
     c.stop(4);
     c.stop(5);
-    assert_eq!(c.failing(), [0; 3]);
+    assert_eq!(c.failing_partitions(), [0; 3]);
     c.quorums.sloppy = false;
-    let [reads, r1_reads, writes] = c.failing();
+    let [reads, r1_reads, writes] = c.failing_partitions();
     assert!((1..256).contains(&reads), "{reads}");
     assert_eq!((r1_reads, writes), (0, reads));
 }
 
 #[test]
-fn the_quorums_of_the_bucket_count() {
+fn availability_uses_the_bucket_quorums() {
     let mut c = Cluster::eventual(&["eu"; 3]);
     c.stop(3);
     c.quorums.pr = Quorum::All;
-    assert_eq!(c.failing(), [256, 256, 0]);
+    assert_eq!(c.failing_partitions(), [256, 256, 0]);
     c.quorums = BucketQuorums {
         w: Quorum::Count(3),
         ..DEFAULTS
     };
-    assert_eq!(c.failing(), [0, 0, 256]);
+    assert_eq!(c.failing_partitions(), [0, 0, 256]);
 }
 
 #[test]
@@ -194,9 +198,9 @@ fn a_local_quorum_fails_only_in_its_region() {
     c.stop(5);
     c.stop(6);
     assert_eq!(c.availability().outages[0].regions, ["us"]);
-    assert_eq!(c.failing(), [256, 0, 256]);
+    assert_eq!(c.failing_partitions(), [256, 0, 256]);
     c.stop(4);
-    assert_eq!(c.failing(), [0; 3]);
+    assert_eq!(c.failing_partitions(), [0; 3]);
     c.quorums.w = Quorum::Each;
     assert_eq!(c.availability().outages[0].regions, ["eu"]);
 }
@@ -206,16 +210,16 @@ fn a_local_quorum_fails_only_in_its_region() {
 fn a_joining_region_that_does_not_vote_stops_linearizable_buckets() {
     let mut c = Cluster::linearizable(&["eu"; 3]);
     c.change_to(&["eu", "eu", "eu", "us", "us", "us"], &[]);
-    assert_eq!(c.failing(), [0; 3]);
-    (4..=6).for_each(|id| c.recover(id, 0, 200));
-    assert_eq!(c.failing(), [200; 3]);
+    assert_eq!(c.failing_partitions(), [0; 3]);
+    (4..=6).for_each(|id| c.mark_recovering(id, 0, 200));
+    assert_eq!(c.failing_partitions(), [200; 3]);
 }
 
 #[test]
 fn the_survivor_of_a_forced_change_is_a_quorum() {
     for mut c in [Cluster::eventual, Cluster::linearizable].map(|new| new(&["eu"; 3])) {
         c.change_to(&["eu"; 3], &[2, 3]);
-        assert_eq!(c.failing(), [0; 3]);
+        assert_eq!(c.failing_partitions(), [0; 3]);
         assert!(c.availability().can_change_layout);
     }
 }

@@ -1,11 +1,11 @@
-//! The warnings about requests that fail now.
+//! Warnings about unavailable quorums.
 
 use quorate_protocol::{ClusterStatus, LiveLayouts};
 
 use crate::availability::{Availability, Outage};
 use crate::warning::{Warning, WarningCode};
 
-/// The maximum number of buckets or nodes that one sentence names.
+/// The maximum number of buckets or nodes listed in one message.
 const NAMED_MAX: usize = 4;
 
 /// One warning per outage, and one if the layout cannot change.
@@ -15,8 +15,11 @@ pub(crate) fn warnings(
     live: &LiveLayouts,
 ) -> Vec<Warning> {
     let has_regions = live.all().any(|layout| layout.regions().count() > 1);
-    let describe = |outage| describe(outage, availability.partitions, has_regions);
-    let mut warnings = Vec::from_iter(availability.outages.iter().map(describe));
+    let mut warnings: Vec<_> = availability
+        .outages
+        .iter()
+        .map(|outage| describe(outage, availability.partitions, has_regions))
+        .collect();
     if !availability.can_change_layout {
         let hint = down_nodes_hint(status, live);
         warnings.push(Warning::new(
@@ -31,11 +34,13 @@ pub(crate) fn warnings(
     warnings
 }
 
-/// Says how to continue without the members that do not respond. `None` if all respond.
+/// Returns advice on restarting or removing unresponsive members, or `None` if all respond.
 #[must_use]
 pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<String> {
     let members = live.newest().nodes().iter().map(|node| &node.name);
-    let down = Vec::from_iter(members.filter(|name| status.silent.contains(name)));
+    let down: Vec<_> = members
+        .filter(|name| status.silent.contains(name))
+        .collect();
     if down.len() > NAMED_MAX {
         return Some(format!(
             "Start the {} nodes that are down. If they are permanently lost, run `quorate cluster \
@@ -43,7 +48,7 @@ pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<Str
             down.len()
         ));
     }
-    let names = Vec::from_iter(down.iter().map(|name| name.as_str()));
+    let names: Vec<_> = down.iter().map(|name| name.as_str()).collect();
     let subject = match names.len() {
         0 => return None,
         1 => "it is",
@@ -57,7 +62,7 @@ pub fn down_nodes_hint(status: &ClusterStatus, live: &LiveLayouts) -> Option<Str
 }
 
 fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
-    let what = match (outage.failing_reads, outage.failing_writes) {
+    let failures = match (outage.failing_reads, outage.failing_writes) {
         (reads, 0) => format!("reads fail in {reads}"),
         (0, writes) => format!("writes fail in {writes}"),
         (reads, writes) if reads == writes => format!("reads and writes fail in {reads}"),
@@ -76,7 +81,7 @@ fn describe(outage: &Outage, partitions: u16, has_regions: bool) -> Warning {
     Warning::new(
         WarningCode::QuorumUnavailable,
         format!(
-            "Quorum unavailable for {} (keyspace {}): {what} of {partitions} \
+            "Quorum unavailable for {} (keyspace {}): {failures} of {partitions} \
              partitions{clients}.{weaker}",
             describe_buckets(outage),
             outage.keyspace
@@ -90,8 +95,12 @@ fn describe_buckets(outage: &Outage) -> String {
     } else {
         ""
     };
-    let named = outage.buckets.iter().take(NAMED_MAX);
-    let named = Vec::from_iter(named.map(|name| format!("'{name}'")));
+    let named: Vec<_> = outage
+        .buckets
+        .iter()
+        .take(NAMED_MAX)
+        .map(|name| format!("'{name}'"))
+        .collect();
     let others = outage.bucket_count.saturating_sub(named.len() as u64);
     let names = named.join(", ");
     match (outage.bucket_count, others) {
@@ -105,7 +114,7 @@ fn describe_buckets(outage: &Outage) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{first, known, status};
+    use crate::fixtures::{first_layout, layout_status, status};
 
     #[test]
     fn an_outage_names_its_requests_buckets_and_regions() {
@@ -129,11 +138,11 @@ mod tests {
 
     #[test]
     fn the_hint_names_only_a_few_nodes() {
-        let layout = first(&["eu"; 7]);
+        let layout = first_layout(&["eu"; 7]);
         let hint = |down: std::ops::Range<u8>| {
             let mut status = status(&layout);
             status.silent = down.map(|id| format!("node-{id}")).collect();
-            down_nodes_hint(&status, &known(&[&layout]).live)
+            down_nodes_hint(&status, &layout_status(&[&layout]).live)
         };
         assert_eq!(hint(0..0), None);
         assert!(

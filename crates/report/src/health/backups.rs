@@ -2,28 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{BackupStatus, span_text};
+use quorate_protocol::{BackupStatus, format_seconds};
 
 use crate::nodes::NodeOverview;
 use crate::warning::{Warning, WarningCode};
 
-/// A backup is late if it began this number of seconds more than two intervals ago.
+/// The grace period in seconds. A backup is overdue once the last one is older than two intervals
+/// plus this period.
 const BACKUP_S_MAX: u64 = 600;
 
-/// While a node makes a backup, the last one may be this old. The first backup of a large cluster
-/// takes long, but one that never ends must be reported.
+/// The maximum age of the last backup in seconds while another one is running. The first backup of
+/// a large cluster is slow, but a backup that never finishes must still be reported.
 const BACKUP_TAKES_S_MAX: u64 = 86_400;
 
-/// The latest backup that any node knows, and its age. Each node dates it by its own clock, so only
-/// the ages can be compared.
-fn latest(nodes: &[NodeOverview]) -> Option<(&BackupStatus, u64)> {
+/// Returns the latest backup known to any node, and its age in seconds. Each node timestamps it
+/// with its own clock, so only the ages are comparable.
+fn latest_backup(nodes: &[NodeOverview]) -> Option<(&BackupStatus, u64)> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
-    let backups = reported.filter_map(|report| Some((report.backup.as_ref()?, report.clock_s)));
-    let backups = backups.map(|(backup, now)| (backup, now.saturating_sub(backup.last_s)));
+    let backups = reported
+        .filter_map(|report| Some((report.backup.as_ref()?, report.clock_s)))
+        .map(|(backup, now)| (backup, now.saturating_sub(backup.last_s)));
     backups.min_by_key(|(backup, age)| (backup.last_s == 0, *age))
 }
 
-/// Health checks for scheduled backups.
+/// Returns the name and backup status of each node that reports one.
 fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)> {
     nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
@@ -31,34 +33,40 @@ fn backups(nodes: &[NodeOverview]) -> impl Iterator<Item = (&str, &BackupStatus)
     })
 }
 
-/// Says when the last scheduled backup was made.
-pub(crate) fn last(nodes: &[NodeOverview]) -> Option<Warning> {
-    let (latest, age) = latest(nodes)?;
-    let running = backups(nodes).find(|(_, backup)| backup.running);
-    let running = running.map_or(String::new(), |(name, _)| {
-        format!(" A backup is running on {name}.")
-    });
+/// Returns a note with the age of the latest scheduled backup.
+pub(crate) fn latest_backup_note(nodes: &[NodeOverview]) -> Option<Warning> {
+    let (latest, age) = latest_backup(nodes)?;
+    let running = backups(nodes)
+        .find(|(_, backup)| backup.running)
+        .map_or(String::new(), |(name, _)| {
+            format!(" A backup is running on {name}.")
+        });
     let message = match latest.last_s {
-        // A backup may exist if the node could not list them.
+        // The node may have failed to list the backups, so one could still exist.
         0 if latest.error.is_some() => return None,
         0 => format!("No scheduled backup has completed yet.{running}"),
-        _ => format!("Latest backup started {} ago.{running}", span_text(age)),
+        _ => format!(
+            "Latest backup started {} ago.{running}",
+            format_seconds(age)
+        ),
     };
     Some(Warning::new(WarningCode::BackupStatus, message))
 }
 
-/// Reports that no node can make backups, or that the last one is old and no other is under way.
-pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
-    let (latest, age) = latest(nodes)?;
+/// Warns if backups fail on all nodes, or if the next backup is overdue.
+pub(super) fn failing_or_overdue_warning(nodes: &[NodeOverview]) -> Option<Warning> {
+    let (latest, age) = latest_backup(nodes)?;
     let mut errors: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, backup) in backups(nodes) {
         if let Some(error) = &backup.error {
             errors.entry(error).or_default().push(name);
         }
     }
-    let errors = errors.iter();
-    let errors = errors.map(|(error, names)| format!("{}: {error}", names.join(", ")));
-    let errors = errors.collect::<Vec<_>>().join("; ");
+    let errors = errors
+        .iter()
+        .map(|(error, names)| format!("{}: {error}", names.join(", ")))
+        .collect::<Vec<_>>()
+        .join("; ");
     if backups(nodes).all(|(_, backup)| backup.error.is_some()) {
         return Some(Warning::new(
             WarningCode::BackupFailing,
@@ -67,16 +75,16 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
     }
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
     let uptime = reported.map(|report| report.uptime_s).max().unwrap_or(0);
-    let maker = backups(nodes).find(|(_, backup)| backup.running);
+    let running = backups(nodes).find(|(_, backup)| backup.running);
     let age_max = 2 * latest.interval_s + BACKUP_S_MAX;
-    let age_max = match maker {
+    let age_max = match running {
         Some(_) => age_max.max(BACKUP_TAKES_S_MAX),
         None => age_max,
     };
     if age.min(uptime) <= age_max {
         return None;
     }
-    let why = match (errors.is_empty(), maker) {
+    let advice = match (errors.is_empty(), running) {
         (false, _) => errors,
         (true, Some((name, _))) => {
             format!(
@@ -86,16 +94,16 @@ pub(super) fn late(nodes: &[NodeOverview]) -> Option<Warning> {
         }
         (true, None) => "Check the node logs".to_owned(),
     };
-    let every = span_text(latest.interval_s);
+    let every = format_seconds(latest.interval_s);
     Some(Warning::new(
         WarningCode::BackupOverdue,
-        format!("Backup overdue: scheduled every {every}. {why}."),
+        format!("Backup overdue: scheduled every {every}. {advice}."),
     ))
 }
 
-/// Problems with backups that otherwise succeed. All nodes see the same backups, so one report is
-/// enough.
-pub(super) fn degraded(nodes: &[NodeOverview]) -> Option<Warning> {
+/// Warns about problems with backups that otherwise succeed. All nodes see the same backups, so one
+/// node's report is enough.
+pub(super) fn degraded_warning(nodes: &[NodeOverview]) -> Option<Warning> {
     let mut warnings = backups(nodes).filter_map(|(_, backup)| backup.warning.as_ref());
     let warning = warnings.next()?;
     Some(Warning::new(

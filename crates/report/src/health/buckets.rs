@@ -2,36 +2,44 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::{ClusterStatus, SupersededGenerations, last_region_text};
+use quorate_protocol::{ClusterStatus, SupersededGenerations, last_region_message};
 
 use crate::warning::{Warning, WarningCode};
 
 /// The maximum number of keys in one note.
 const KEYS_MAX: usize = 5;
 
-/// The warnings of `quorate status` about the buckets that are not covered.
-pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
-    let nodes = status.nodes.iter();
-    let leaving = nodes.clone().flat_map(|node| &node.leaving_buckets);
-    let leaving = BTreeSet::from_iter(leaving);
-    let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
-    let uncovered = BTreeSet::from_iter(uncovered);
-    let mut warnings = Vec::from_iter(uncovered.into_iter().map(|name| {
-        Warning::new(
-            WarningCode::BucketWithoutReplicas,
-            format!(
-                "Bucket '{name}' has no replicas: no nodes remain in its regions. Drop the \
+/// Warns about buckets that have no replicas, or whose last region is leaving.
+pub(super) fn missing_replica_warnings(status: &ClusterStatus) -> Vec<Warning> {
+    let leaving: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .flat_map(|node| &node.leaving_buckets)
+        .collect();
+    let uncovered: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .flat_map(|node| &node.uncovered_buckets)
+        .collect();
+    let mut warnings: Vec<_> = uncovered
+        .into_iter()
+        .map(|name| {
+            Warning::new(
+                WarningCode::BucketWithoutReplicas,
+                format!(
+                    "Bucket '{name}' has no replicas: no nodes remain in its regions. Drop the \
                  bucket or add a node in one of these regions, then restore the bucket from a \
                  backup."
-            ),
-        )
-    }));
+                ),
+            )
+        })
+        .collect();
     if !leaving.is_empty() {
         warnings.push(Warning::new(
             WarningCode::LastRegionLeaving,
             format!(
                 "Layout change blocked: {}. Affected buckets are read-only.",
-                last_region_text(leaving)
+                last_region_message(leaving)
             ),
         ));
     }
@@ -39,10 +47,13 @@ pub(super) fn uncovered(status: &ClusterStatus) -> Vec<Warning> {
 }
 
 /// A note for `quorate status` about each superseded generation that a node reports.
-pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
-    let nodes = status.nodes.iter();
-    let names = nodes.flat_map(|node| &node.superseded);
-    BTreeSet::from_iter(names).into_iter().map(|name| {
+pub(crate) fn superseded_notes(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
+    let names: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .flat_map(|node| &node.superseded)
+        .collect();
+    names.into_iter().map(|name| {
         Warning::new(
             WarningCode::BucketSuperseded,
             format!(
@@ -57,7 +68,7 @@ pub(crate) fn superseded(status: &ClusterStatus) -> impl Iterator<Item = Warning
 
 /// A note per bucket with keys whose counter totals are near their size limit. It is not a warning,
 /// because any client could then fail `status --check`.
-pub(crate) fn large_counters(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
+pub(crate) fn large_counter_notes(status: &ClusterStatus) -> impl Iterator<Item = Warning> {
     let mut buckets: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
     for large in status.nodes.iter().flat_map(|node| &node.large_counters) {
         buckets

@@ -5,9 +5,9 @@ use quorate_protocol::CertificateValidity;
 use crate::nodes::{NodeOverview, ReportedStatus};
 use crate::warning::{Warning, WarningCode};
 
-/// Reports a node certificate that is due for renewal. One that expires with its CA is left to
-/// [`ca_expiring`], because a renewal would not extend it.
-pub(super) fn renewal_due(name: &str, reported: &ReportedStatus) -> Option<Warning> {
+/// Warns if a node certificate is due for renewal. [`ca_expiry_warning`] covers certificates that
+/// expire with their CA, because a renewal would not extend them.
+pub(super) fn renewal_warning(name: &str, reported: &ReportedStatus) -> Option<Warning> {
     let certificate = &reported.certificate;
     if !certificate.is_due(reported.clock_s) || certificate.is_capped_by_ca() {
         return None;
@@ -18,14 +18,14 @@ pub(super) fn renewal_due(name: &str, reported: &ReportedStatus) -> Option<Warni
         format!(
             "Certificate expiring on {name}: connections will fail after {}. Run `quorate \
              certificates renew` on the machine with the CA key.",
-            certificate.until_text()
+            certificate.format_expiry()
         ),
     ))
 }
 
 /// Reports an expiring CA once for the cluster. During a rotation, the warning lists only the nodes
 /// whose certificates are still from the old CA.
-pub(super) fn ca_expiring(nodes: &[NodeOverview]) -> Option<Warning> {
+pub(super) fn ca_expiry_warning(nodes: &[NodeOverview]) -> Option<Warning> {
     let mut names = Vec::new();
     let mut certificates: Vec<&CertificateValidity> = Vec::new();
     for node in nodes {
@@ -44,7 +44,7 @@ pub(super) fn ca_expiring(nodes: &[NodeOverview]) -> Option<Warning> {
          are renewed. Rotate the CA: see docs/operating/certificates.md.",
         names.len(),
         nodes.len(),
-        earliest.ca_until_text()
+        earliest.format_ca_expiry()
     );
     Some(Warning::new(WarningCode::CaExpiring, message).with_nodes(&names))
 }

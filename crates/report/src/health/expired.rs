@@ -1,21 +1,24 @@
-//! Health checks of the disk space that expired Redis values still take.
+//! Reports the disk space that expired Redis values still occupy.
 
 use quorate_protocol::{ClusterStatus, ExpiredDataUsage};
 
 use crate::warning::{Warning, WarningCode};
 
-/// Less space than this is not worth a note, in bytes.
+/// The minimum number of retained bytes that produces a note.
 const BYTES_MIN: u64 = 1 << 20;
 
-/// How much space waits, and for what. Each note names the node on which it is most.
+/// Returns notes on how much expired data is retained, and why. Each note names the node that
+/// retains the most.
 pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
-    let most = |bytes: fn(&ExpiredDataUsage) -> u64| {
-        let all = status.nodes.iter();
-        let all = all.filter_map(|node| Some((&node.name, node.expired_space.as_ref()?)));
-        let most = all.max_by_key(|(_, space)| bytes(space));
-        most.filter(|(_, space)| bytes(space) >= BYTES_MIN)
+    let worst_node_by = |bytes: fn(&ExpiredDataUsage) -> u64| {
+        status
+            .nodes
+            .iter()
+            .filter_map(|node| Some((&node.name, node.expired_space.as_ref()?)))
+            .max_by_key(|(_, space)| bytes(space))
+            .filter(|(_, space)| bytes(space) >= BYTES_MIN)
     };
-    let lately = most(|space| space.grace_period_bytes).map(|(name, space)| {
+    let retained = worst_node_by(|space| space.grace_period_bytes).map(|(name, space)| {
         Warning::for_node(
             WarningCode::ExpiredDataRetained,
             name,
@@ -26,7 +29,7 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
             ),
         )
     });
-    let blocked = most(|space| space.blocked_bytes).map(|(name, space)| {
+    let blocked = worst_node_by(|space| space.blocked_bytes).map(|(name, space)| {
         Warning::for_node(
             WarningCode::ExpiredDataBlocked,
             name,
@@ -38,7 +41,7 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<Warning> {
             ),
         )
     });
-    lately.into_iter().chain(blocked).collect()
+    retained.into_iter().chain(blocked).collect()
 }
 
 #[cfg(test)]
@@ -49,7 +52,7 @@ mod tests {
     use crate::fixtures::assert_warning;
 
     #[test]
-    fn the_notes_say_how_much_space_waits_and_for_what() {
+    fn notes_report_retained_space_and_its_cause() {
         let node = |name: &str, grace_period_bytes, blocked_bytes| NodeStatus {
             name: name.to_owned(),
             expired_space: Some(ExpiredDataUsage {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
     CLOCK_SKEW_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, LifecycleState,
-    NonMember, RegionLink, span_text,
+    NonMember, RegionLink, format_seconds,
 };
 
 use crate::machines::MachineMap;
@@ -22,33 +22,32 @@ use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
 use crate::regions::{self, RegionOverview, RegionState};
 use crate::warning::{Warning, WarningCode};
 
-/// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
-/// these clocks, writes to `lww` buckets are ordered by them, and operators compare the times in
-/// logs. A node whose clock is off by half an hour detects that itself.
+/// The maximum clock skew in seconds before a warning. TTL expiry, write ordering in `lww` buckets
+/// and log timestamps all depend on node clocks. A node detects a skew of half an hour by itself.
 const CLOCK_S_MAX: u64 = 5;
 
-/// A node is reported if its free space is less than its total space (data and free space) divided
-/// by this number, because compaction and anti-entropy need free space.
+/// Free space is low if it is below this fraction (1/n) of data size plus free space. Compaction
+/// and anti-entropy need the headroom.
 const FREE_PART_MIN: u64 = 10;
 
-/// The largest partition is reported if it has at least this number of bytes, and
-/// [`PARTITION_RATIO_MAX`] times the average. The cluster cannot split a group, so its nodes get
-/// more requests and more data than the others.
+/// The largest partition is reported if it has at least this many bytes and is
+/// [`PARTITION_RATIO_MAX`] times the average size. The cluster cannot split a key group, so the
+/// group's replicas get more requests and data than other nodes.
 const PARTITION_BYTES_MAX: u64 = 1 << 30;
 
 /// See [`PARTITION_BYTES_MAX`].
 const PARTITION_RATIO_MAX: u64 = 4;
 
-/// A bucket of Redis clients is reported if it has grown by this number of keys without an expiry
-/// time, and if the free space of the disk is less than the data.
-const UNDATED_KEYS_MAX: u64 = 100_000;
+/// A Redis bucket is reported once it has gained this many keys without a TTL and the disk is more
+/// than half full.
+const KEYS_WITHOUT_TTL_MAX: u64 = 100_000;
 
-/// A node that does not know a new layout after this number of seconds is reported. Reachable nodes
-/// learn of a new layout within a second or two.
+/// A node is reported if it has not received a new layout after this many seconds. Reachable nodes
+/// receive it within a second or two.
 const LAYOUT_S_MAX: u64 = 10;
 
-/// A node is reported if it still does not know whether it has lost state, this number of seconds
-/// after its start. Usually it knows within a second.
+/// A node is reported if it has not verified its state this many seconds after startup.
+/// Verification usually takes less than a second.
 const UNVERIFIED_S_MAX: u64 = 10;
 
 /// Runs all health checks, except those of regions and availability.
@@ -65,20 +64,21 @@ pub(crate) fn warnings(
         let mut regions = regions.iter().filter(|region| region.name == node.region);
         regions.any(|region| region.state == RegionState::Unreachable)
     };
-    // If a whole region is unreachable, its nodes are not reported one by one.
+    // If a whole region is unreachable, its nodes are not reported individually.
     let others = nodes.iter().filter(|node| !is_unreachable(node));
     // Neither are running nodes behind a saturated link.
     let reporter = nodes.iter().find(|node| node.name == status.node);
-    let here = reporter.map_or("", |node| &node.region);
+    let local_region = reporter.map_or("", |node| &node.region);
     let others = others.filter(|node| {
-        node.state != NodeState::Partitioned || !regions::is_saturated(links, here, &node.region)
+        node.state != NodeState::Partitioned
+            || !regions::is_saturated(links, local_region, &node.region)
     });
-    warnings.extend(others.filter_map(|node| unavailable(node, nodes, status)));
-    // A node that joins is not in the layout of the overview yet.
-    let mut changing = Vec::from_iter(status.silent.iter().map(String::as_str));
+    warnings.extend(others.filter_map(|node| unavailable_node_warning(node, nodes, status)));
+    // Joining nodes are not in the overview's layout yet.
+    let mut changing: Vec<_> = status.silent.iter().map(String::as_str).collect();
     changing.retain(|name| {
-        let mut missed = status.nodes.iter().flat_map(|by| &by.unreachable);
-        nodes.iter().all(|node| node.name != *name) && missed.any(|missed| missed == name)
+        let mut unreachable = status.nodes.iter().flat_map(|node| &node.unreachable);
+        nodes.iter().all(|node| node.name != *name) && unreachable.any(|peer| peer == name)
     });
     if !changing.is_empty() {
         warnings.push(
@@ -95,31 +95,36 @@ pub(crate) fn warnings(
     }
     // An unreachable node needs no further warning if it is down, or if its whole region is
     // unreachable from the region of the node that reports it, or behind a saturated link.
-    let is_told = |name: &str, by: &NodeOverview| {
-        let mut nodes = nodes.iter();
-        nodes.find(|node| node.name == name).is_some_and(|node| {
-            matches!(node.state, NodeState::Down | NodeState::Partitioned)
-                || regions::is_cut(links, &by.region, &node.region)
-                || regions::is_saturated(links, &by.region, &node.region)
-        })
+    let is_already_reported = |name: &str, observer: &NodeOverview| {
+        nodes
+            .iter()
+            .find(|node| node.name == name)
+            .is_some_and(|node| {
+                matches!(node.state, NodeState::Down | NodeState::Partitioned)
+                    || regions::is_link_down(links, &observer.region, &node.region)
+                    || regions::is_saturated(links, &observer.region, &node.region)
+            })
     };
-    // Nodes do not all learn of a new layout at the same time.
-    let newest = status.nodes.iter();
-    let newest = newest.max_by_key(|reported| (reported.layout_version, reported.layout_s));
-    let newest = newest.filter(|reported| reported.layout_s > LAYOUT_S_MAX);
+    // Layouts take time to propagate, so ignore a very recent one.
+    let newest = status
+        .nodes
+        .iter()
+        .max_by_key(|reported| (reported.layout_version, reported.layout_s))
+        .filter(|reported| reported.layout_s > LAYOUT_S_MAX);
     for node in nodes {
         let Some(reported) = &node.reported else {
             continue;
         };
-        // All other nodes report a node that is down. Reporting it once is enough.
-        let unseen: Vec<&str> = reported
+        // Every node reports a down peer as unreachable, but one warning is enough.
+        let unreachable_peers: Vec<&str> = reported
             .unreachable
             .iter()
             .map(String::as_str)
-            .filter(|name| !is_told(name, node) && !changing.contains(name))
+            .filter(|name| !is_already_reported(name, node) && !changing.contains(name))
             .collect();
-        if !unseen.is_empty() {
-            let (name, peers) = (&node.name, machines.names(&unseen).join(", "));
+        if !unreachable_peers.is_empty() {
+            let name = &node.name;
+            let peers = machines.names(&unreachable_peers).join(", ");
             let message = format!(
                 "Partial network partition: {name} cannot reach {peers}. Check network \
                  connectivity."
@@ -141,27 +146,27 @@ pub(crate) fn warnings(
                     reported.layout_version,
                     newest.name,
                     newest.layout_version,
-                    span_text(newest.layout_s),
+                    format_seconds(newest.layout_s),
                     node.name
                 ),
             ));
         }
-        warnings.extend(own_problems(&node.name, reported));
+        warnings.extend(self_reported_warnings(&node.name, reported));
     }
-    warnings.extend(buckets::uncovered(status));
-    warnings.extend(large_partition(nodes));
-    warnings.extend(keys_without_ttl(nodes));
-    warnings.extend(backups::late(nodes));
-    warnings.extend(backups::degraded(nodes));
-    warnings.extend(clocks(nodes, now_s));
-    warnings.extend(certificates::ca_expiring(nodes));
-    warnings.extend(secrets(status));
+    warnings.extend(buckets::missing_replica_warnings(status));
+    warnings.extend(large_partition_warning(nodes));
+    warnings.extend(keys_without_ttl_warning(nodes));
+    warnings.extend(backups::failing_or_overdue_warning(nodes));
+    warnings.extend(backups::degraded_warning(nodes));
+    warnings.extend(clock_warnings(nodes, now_s));
+    warnings.extend(certificates::ca_expiry_warning(nodes));
+    warnings.extend(secret_mismatch_warning(status));
     warnings.extend(settings::mismatches(status, &machines));
-    let copies = status
+    let duplicates = status
         .non_members
         .iter()
         .filter(|non_member| non_member.is_duplicate);
-    warnings.extend(copies.map(|NonMember { name, quic, .. }| {
+    warnings.extend(duplicates.map(|NonMember { name, quic, .. }| {
         Warning::for_node(
             WarningCode::DuplicateNode,
             name,
@@ -174,23 +179,26 @@ pub(crate) fn warnings(
     Warning::group_by_machine(&warnings, &machines)
 }
 
-/// Why a node cannot serve requests, as the node that was asked sees it. If all nodes of a machine
-/// are down, this reports the machine once, for its first node.
-fn unavailable(
+/// Warns if a node cannot serve requests, as seen by the queried node. If all nodes of a machine
+/// are down, only the first one produces a warning, which covers the machine.
+fn unavailable_node_warning(
     node: &NodeOverview,
     nodes: &[NodeOverview],
     status: &ClusterStatus,
 ) -> Option<Warning> {
-    let (name, reporter) = (&node.name, &status.node);
-    let mut neighbours = status.nodes.iter();
-    let failure = neighbours.find_map(|other| other.failed_colocated_nodes.get(&node.name));
+    let name = &node.name;
+    let reporter = &status.node;
+    let failure = status
+        .nodes
+        .iter()
+        .find_map(|other| other.failed_colocated_nodes.get(&node.name));
     if let (NodeState::Down, Some(reason)) = (node.state, failure) {
         let message = format!("{name} has failed: {reason}. Attempting a restart every minute.");
         return Some(Warning::for_node(WarningCode::NodeFailed, name, message).with_cause(reason));
     }
     // An unhealthy node may not respond in time, so the other nodes report it too.
-    let mut known = status.nodes.iter().flat_map(|by| &by.unhealthy);
-    if let Some((_, symptom)) = known.find(|(id, _)| *id == node.id.0)
+    let mut symptoms = status.nodes.iter().flat_map(|observer| &observer.unhealthy);
+    if let Some((_, symptom)) = symptoms.find(|(id, _)| *id == node.id.0)
         && node.reason.is_none()
     {
         let message = format!("{name} is unhealthy: {symptom}. Check its log, disk and network.");
@@ -199,8 +207,10 @@ fn unavailable(
     }
     match (node.state, &node.reason) {
         (NodeState::Down, _) => {
-            let on_machine = nodes.iter().filter(|other| other.machine == node.machine);
-            let on_machine: Vec<&NodeOverview> = on_machine.collect();
+            let on_machine: Vec<&NodeOverview> = nodes
+                .iter()
+                .filter(|other| other.machine == node.machine)
+                .collect();
             let is_lost = on_machine.iter().all(|node| node.state == NodeState::Down);
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
             let details = format!(
@@ -213,7 +223,8 @@ fn unavailable(
                 return Some(Warning::for_node(WarningCode::NodeDown, name, message));
             }
             (names[0] == name).then(|| {
-                let (machine, count) = (&node.machine, names.len());
+                let machine = &node.machine;
+                let count = names.len();
                 let message = format!("Machine {machine} ({count} nodes) is down: {details}");
                 Warning::new(WarningCode::MachineDown, message).with_nodes(&names)
             })
@@ -234,8 +245,8 @@ fn unavailable(
     }
 }
 
-/// The problems that a node reports of itself.
-fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
+/// Returns warnings for the problems that a node reports about itself.
+fn self_reported_warnings(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
     let mut warnings = Vec::new();
     let maintenance = &reported.maintenance;
     if maintenance.recovering > 0 {
@@ -249,8 +260,8 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
             ),
         ));
     }
-    // A node is active soon after its start, unless it reaches too few other nodes.
-    // A waiting node names its own remedy, as the reason why it is not ready.
+    // A node becomes active soon after startup, unless it reaches too few peers. A waiting node is
+    // skipped, because its not-ready reason already gives the remedy.
     let is_stuck = !matches!(
         maintenance.state,
         LifecycleState::Active | LifecycleState::Waiting
@@ -283,7 +294,7 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
     }
     let overload = reported.traffic.overload.iter();
     warnings.extend(overload.flat_map(|overload| overload::warnings(overload, name)));
-    warnings.extend(certificates::renewal_due(name, reported));
+    warnings.extend(certificates::renewal_warning(name, reported));
     if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
         warnings.push(Warning::for_node(
             WarningCode::DiskSlow,
@@ -322,9 +333,9 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<Warning> {
     warnings
 }
 
-/// Reports the largest partition if it is much larger than the others. All its replicas find it, so
-/// only one node is named.
-fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
+/// Warns if the largest partition is much larger than the average. All its replicas report it, so
+/// the warning names only one node.
+fn large_partition_warning(nodes: &[NodeOverview]) -> Option<Warning> {
     let largest = nodes.iter().filter_map(|node| {
         let largest = node.reported.as_ref()?.largest_partition.as_ref()?;
         Some((&*node.name, largest))
@@ -335,7 +346,7 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
     {
         return None;
     }
-    let why = match &largest.group {
+    let advice = match &largest.group {
         None => "Check for very large values".to_owned(),
         Some(group) => format!(
             "Split the largest key group or hash tag, '{}' in bucket '{}' ({} MiB)",
@@ -348,24 +359,24 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<Warning> {
         WarningCode::LargePartition,
         name,
         format!(
-            "Large partition on {name}: {} MiB, average {} MiB. {why}.",
+            "Large partition on {name}: {} MiB, average {} MiB. {advice}.",
             largest.bytes >> 20,
             largest.average_bytes >> 20,
         ),
     ))
 }
 
-/// A bucket of Redis clients that may fill a disk, because its keys never expire. Redis would
-/// delete the oldest ones then, so such applications rely on that.
-fn keys_without_ttl(nodes: &[NodeOverview]) -> Option<Warning> {
+/// Warns about a Redis bucket that may fill a disk because its keys never expire. Such applications
+/// often rely on Redis evicting the oldest keys, which Quorate does not do.
+fn keys_without_ttl_warning(nodes: &[NodeOverview]) -> Option<Warning> {
     let growing = nodes.iter().filter_map(|node| {
         let reported = node.reported.as_ref()?;
-        let undated = reported.keys_without_ttl.as_ref()?;
+        let stats = reported.keys_without_ttl.as_ref()?;
         let has_little_room = reported.disk_free_bytes < reported.disk_bytes;
-        let is_growing = undated.keys >= UNDATED_KEYS_MAX && has_little_room;
-        is_growing.then_some((&*node.name, undated))
+        let is_growing = stats.keys >= KEYS_WITHOUT_TTL_MAX && has_little_room;
+        is_growing.then_some((&*node.name, stats))
     });
-    let (name, undated) = growing.max_by_key(|(_, undated)| undated.keys)?;
+    let (name, stats) = growing.max_by_key(|(_, stats)| stats.keys)?;
     Some(Warning::for_node(
         WarningCode::KeysWithoutTtl,
         name,
@@ -373,14 +384,14 @@ fn keys_without_ttl(nodes: &[NodeOverview]) -> Option<Warning> {
             "Redis keys without a TTL are filling the disk of {name}: {} keys added to bucket \
              '{bucket}' since startup, disk over 50% full. Keys are never evicted. Set a TTL, for \
              example with `quorate bucket update {bucket} --ttl 7d`.",
-            undated.keys,
-            bucket = undated.bucket,
+            stats.keys,
+            bucket = stats.bucket,
         ),
     ))
 }
 
-/// Names the nodes whose context secret differs from that of the others.
-fn secrets(status: &ClusterStatus) -> Option<Warning> {
+/// Warns about the nodes whose context secret differs from the majority's.
+fn secret_mismatch_warning(status: &ClusterStatus) -> Option<Warning> {
     let mut names: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for reported in &status.nodes {
         names
@@ -392,10 +403,11 @@ fn secrets(status: &ClusterStatus) -> Option<Warning> {
         return None;
     }
     let largest = names.values().map(Vec::len).max().unwrap_or(0);
-    let (others, few): (Vec<_>, Vec<_>) = names.values().partition(|names| names.len() == largest);
+    let (largest_groups, minorities): (Vec<_>, Vec<_>) =
+        names.values().partition(|names| names.len() == largest);
     // Without a single largest group, any of the nodes may have the wrong file.
-    let suspects: Vec<&str> = if others.len() == 1 {
-        few.into_iter().flatten().copied().collect()
+    let suspects: Vec<&str> = if largest_groups.len() == 1 {
+        minorities.into_iter().flatten().copied().collect()
     } else {
         status.nodes.iter().map(|node| &*node.name).collect()
     };
@@ -412,18 +424,16 @@ fn secrets(status: &ClusterStatus) -> Option<Warning> {
     )
 }
 
-/// Names the nodes whose clocks differ from the others. A node that has found a fault in its own
-/// clock reports that itself.
-fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
+/// Warns about clock faults, which nodes detect themselves, and about clock skew between nodes.
+fn clock_warnings(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
     const REMEDY: &str = "TTLs, `lww` ordering and certificates depend on the clock. Check NTP.";
-    let reported = nodes
+    let reported: Vec<(&NodeOverview, &ReportedStatus)> = nodes
         .iter()
-        .filter_map(|node| Some((node, node.reported.as_ref()?)));
-    let reported: Vec<(&NodeOverview, &ReportedStatus)> = reported
+        .filter_map(|node| Some((node, node.reported.as_ref()?)))
         .filter(|(_, reported)| reported.clock_s > 0)
         .collect();
-    if let Some(tie) = tie_of_regions(&reported) {
-        return vec![tie];
+    if let Some(conflict) = region_clock_conflict(&reported) {
+        return vec![conflict];
     }
     let faults = reported.iter().filter_map(|(node, reported)| {
         let fault = reported.clock_fault.as_ref()?;
@@ -437,23 +447,25 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
         ))
     });
     let mut warnings: Vec<Warning> = faults.collect();
-    let mut all: Vec<u64> = reported
+    let mut clocks: Vec<u64> = reported
         .iter()
         .map(|(_, reported)| reported.clock_s)
         .collect();
-    // The clock of the caller counts like that of a node.
-    all.extend((now_s > 0).then_some(now_s));
-    all.sort_unstable();
-    let Some(&median) = all.get(all.len() / 2) else {
+    // The caller's clock counts as one more sample.
+    if now_s > 0 {
+        clocks.push(now_s);
+    }
+    clocks.sort_unstable();
+    let Some(&median) = clocks.get(clocks.len() / 2) else {
         return warnings;
     };
-    let silent = reported
+    let without_fault = reported
         .iter()
         .filter(|(_, reported)| reported.clock_fault.is_none());
     // With only two clocks, it is unknown which of them is wrong.
-    if let [first, last] = all[..] {
+    if let [first, last] = clocks[..] {
         if last - first > CLOCK_S_MAX && warnings.is_empty() {
-            let names: Vec<&str> = silent.map(|(node, _)| node.name.as_str()).collect();
+            let names: Vec<&str> = without_fault.map(|(node, _)| node.name.as_str()).collect();
             let here = if names.len() == 1 {
                 " and this machine"
             } else {
@@ -465,7 +477,7 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
                     format!(
                         "Clock skew between {}{here}: {}. {REMEDY}",
                         names.join(" and "),
-                        span_text(last - first)
+                        format_seconds(last - first)
                     ),
                 )
                 .with_nodes(&names),
@@ -473,9 +485,10 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
         }
         return warnings;
     }
-    let apart = silent.filter(|(_, reported)| reported.clock_s.abs_diff(median) > CLOCK_S_MAX);
-    warnings.extend(apart.map(|(node, reported)| {
-        let way = if reported.clock_s < median {
+    let skewed =
+        without_fault.filter(|(_, reported)| reported.clock_s.abs_diff(median) > CLOCK_S_MAX);
+    warnings.extend(skewed.map(|(node, reported)| {
+        let direction = if reported.clock_s < median {
             "behind"
         } else {
             "ahead of"
@@ -484,27 +497,34 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<Warning> {
             WarningCode::ClockSkew,
             &node.name,
             format!(
-                "Clock skew on {}: {} {way} the cluster median. {REMEDY}",
+                "Clock skew on {}: {} {direction} the cluster median. {REMEDY}",
                 node.name,
-                span_text(reported.clock_s.abs_diff(median))
+                format_seconds(reported.clock_s.abs_diff(median))
             ),
         )
     }));
     warnings
 }
 
-/// Names the regions on both sides, if the clocks of half of the nodes contradict the other half.
-fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warning> {
-    let clocks = reported.iter();
-    let mut clocks = Vec::from_iter(clocks.map(|(node, status)| (status.clock_s, &*node.region)));
+/// Warns if the clocks of half of the nodes disagree with the other half along region boundaries.
+fn region_clock_conflict(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warning> {
+    let mut clocks: Vec<_> = reported
+        .iter()
+        .map(|(node, status)| (status.clock_s, &*node.region))
+        .collect();
     clocks.sort_unstable();
     let (early, late) = clocks.split_at(clocks.len() / 2);
     let apart_s = late.first()?.0 - early.last()?.0;
-    let [behind, ahead] =
-        [early, late].map(|half| BTreeSet::from_iter(half.iter().map(|(_, region)| *region)));
+    let [behind, ahead] = [early, late].map(|half| {
+        half.iter()
+            .map(|(_, region)| *region)
+            .collect::<BTreeSet<_>>()
+    });
     let is_tie = early.len() == late.len() && apart_s > CLOCK_SKEW_MAX.as_secs();
-    let rejects = reported.iter().all(|(_, one)| one.clock_fault.is_some());
-    (is_tie && rejects && behind.is_disjoint(&ahead)).then(|| {
+    let all_have_faults = reported
+        .iter()
+        .all(|(_, status)| status.clock_fault.is_some());
+    (is_tie && all_have_faults && behind.is_disjoint(&ahead)).then(|| {
         Warning::new(
             WarningCode::RegionClockConflict,
             format!(
@@ -512,9 +532,9 @@ fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<Warni
                  agrees on the time. All nodes reject Redis writes, writes to `lww` buckets and \
                  map registers, and writes with a TTL. Check NTP, or stop the nodes with wrong \
                  clocks.",
-                Vec::from_iter(ahead).join(" and "),
-                span_text(apart_s),
-                Vec::from_iter(behind).join(" and ")
+                ahead.into_iter().collect::<Vec<_>>().join(" and "),
+                format_seconds(apart_s),
+                behind.into_iter().collect::<Vec<_>>().join(" and ")
             ),
         )
     })

@@ -5,7 +5,7 @@ use quorate_protocol::{OverloadStatus, ThrottledClient};
 use crate::nodes::NodeOverview;
 use crate::warning::{Warning, WarningCode};
 
-/// The warnings about the node with this name.
+/// Returns the overload warnings for one node.
 pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<Item = Warning> {
     let client = match &overload.busiest_credential {
         Some(name) => format!("Credential '{name}'"),
@@ -17,7 +17,7 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
             .then(|| "requests are queueing".to_owned()),
         count => Some(format!("{count} requests rejected in the last 10 s")),
     };
-    let sheds = symptom.map(|symptom| {
+    let overloaded = symptom.map(|symptom| {
         Warning::for_node(
             WarningCode::NodeOverloaded,
             node,
@@ -29,7 +29,7 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
         )
         .with_cause(&client)
     });
-    let is_overdue = overload.runs_deferred_work.then(|| {
+    let overdue = overload.runs_deferred_work.then(|| {
         Warning::for_node(
             WarningCode::MaintenanceOverdue,
             node,
@@ -39,24 +39,24 @@ pub(super) fn warnings(overload: &OverloadStatus, node: &str) -> impl Iterator<I
             ),
         )
     });
-    sheds.into_iter().chain(is_overdue)
+    overloaded.into_iter().chain(overdue)
 }
 
 /// Notes about the clients that have reached a limit. They are not warnings, because any client
 /// could then fail `status --check`.
-pub(crate) fn offenders(nodes: &[NodeOverview]) -> Vec<Warning> {
+pub(crate) fn client_limit_notes(nodes: &[NodeOverview]) -> Vec<Warning> {
     let mut notes = Vec::new();
     for node in nodes {
-        let all = node
+        let clients = node
             .reported
             .iter()
-            .flat_map(|one| &one.traffic.throttled_clients);
-        notes.extend(all.map(|offender| limit_reached(offender, &node.name)));
+            .flat_map(|reported| &reported.traffic.throttled_clients);
+        notes.extend(clients.map(|client| client_limit_note(client, &node.name)));
     }
     notes
 }
 
-fn limit_reached(offender: &ThrottledClient, node: &str) -> Warning {
+fn client_limit_note(offender: &ThrottledClient, node: &str) -> Warning {
     let times = match offender.count {
         1 => "once".to_owned(),
         count => format!("{count} times"),

@@ -10,22 +10,22 @@ use crate::addresses::{host_of, is_loopback};
 use crate::machines::MachineMap;
 use crate::warning::{Warning, WarningCode};
 
-/// The fewest replicas of which a majority remains after the loss of one.
+/// The smallest replica count that keeps a majority after the loss of one replica.
 const FAULT_TOLERANT_REPLICAS: usize = 3;
 
-/// The maximum number of nodes whose figures one message lists.
+/// The maximum number of nodes listed with their counts in one message.
 const NAMED_MAX: usize = 3;
 
 /// Runs the checks that need no layout history.
 pub(crate) fn warnings(status: &ClusterStatus, layout: &Layout) -> Vec<Warning> {
-    let mut warnings = shared_hosts(layout);
-    warnings.extend(catching_up(status));
-    warnings.extend(pending_hints(status));
-    warnings.extend(full_hint_stores(status));
+    let mut warnings = shared_host_warnings(layout);
+    warnings.extend(catching_up_warning(status));
+    warnings.extend(pending_hint_warnings(status));
+    warnings.extend(full_hint_store_warnings(status));
     warnings
 }
 
-/// Whether [`reduced_replicas`] can find anything for this layout.
+/// Whether [`reduced_replica_warnings`] can find anything for this layout.
 pub(crate) fn may_have_reduced_replicas(layout: &Layout) -> bool {
     layout.version() > 1 && small_regions(layout).next().is_some()
 }
@@ -40,7 +40,7 @@ fn small_regions(layout: &Layout) -> impl Iterator<Item = &str> {
 ///
 /// A region that never had more machines is small on purpose. So is one whose keyspaces have a
 /// replication factor that fits its machines.
-pub(crate) fn reduced_replicas(known: &NodeLayoutStatus) -> Vec<Warning> {
+pub(crate) fn reduced_replica_warnings(known: &NodeLayoutStatus) -> Vec<Warning> {
     let layout = known.live.newest();
     let mut warnings = Vec::new();
     for region in small_regions(layout) {
@@ -56,7 +56,7 @@ pub(crate) fn reduced_replicas(known: &NodeLayoutStatus) -> Vec<Warning> {
         let mut reduced = Vec::new();
         for named in &known.keyspaces {
             let replication = layout.replication(&named.keyspace);
-            if !named.keyspace.is_of_cluster()
+            if !named.keyspace.is_system_keyspace()
                 && replication.covers(region)
                 && usize::from(replication.n) > machines
             {
@@ -89,7 +89,7 @@ fn count_machines(nodes: &[NodeSpec], region: &str) -> usize {
 
 /// Warns about each host that the layout treats as several machines. A cluster that runs entirely
 /// on one host is not meant to survive its loss.
-fn shared_hosts(layout: &Layout) -> Vec<Warning> {
+fn shared_host_warnings(layout: &Layout) -> Vec<Warning> {
     let mut hosts: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
     for node in layout.nodes() {
         if !is_loopback(&node.quic) {
@@ -118,9 +118,10 @@ fn shared_hosts(layout: &Layout) -> Vec<Warning> {
     warnings
 }
 
-/// One warning for all nodes that are catching up. Both sides of a restored connection report this,
-/// so the node that was away has the most partitions, and comes first.
-fn catching_up(status: &ClusterStatus) -> Option<Warning> {
+/// Returns one warning for all nodes that are catching up. Both sides of a restored connection
+/// report this state. The node that was disconnected has the most partitions, so it is listed
+/// first.
+fn catching_up_warning(status: &ClusterStatus) -> Option<Warning> {
     let mut nodes: Vec<_> = status
         .nodes
         .iter()
@@ -146,7 +147,7 @@ fn catching_up(status: &ClusterStatus) -> Option<Warning> {
 
 /// Warns about each running node for which others hold hints. A hint may be the only copy of a
 /// write, so anti-entropy between the replicas does not replace it.
-fn pending_hints(status: &ClusterStatus) -> Vec<Warning> {
+fn pending_hint_warnings(status: &ClusterStatus) -> Vec<Warning> {
     let mut by_target: BTreeMap<&str, Vec<(u64, &str)>> = BTreeMap::new();
     for holder in &status.nodes {
         for hints in &holder.hints {
@@ -176,7 +177,7 @@ fn pending_hints(status: &ClusterStatus) -> Vec<Warning> {
     warnings
 }
 
-fn full_hint_stores(status: &ClusterStatus) -> Vec<Warning> {
+fn full_hint_store_warnings(status: &ClusterStatus) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for node in status.nodes.iter().filter(|node| node.are_hints_full) {
         let Some(largest) = node.hints.iter().max_by_key(|hints| hints.bytes) else {
@@ -204,7 +205,7 @@ mod tests {
     use quorate_ring::{ClusterId, LayoutSpec};
 
     use super::*;
-    use crate::fixtures::{alteration, assert_warning, first, known, nodes, status};
+    use crate::fixtures::{alteration, assert_warning, first_layout, layout_status, nodes, status};
 
     fn layout_on(hosts: &[&str]) -> Layout {
         let mut nodes = nodes(&vec!["eu"; hosts.len()]);
@@ -216,50 +217,53 @@ mod tests {
 
     #[test]
     fn removing_replicas_warns_until_nodes_are_added_or_n_is_lowered() {
-        let three = first(&["eu"; 3]);
+        let three = first_layout(&["eu"; 3]);
         let one = three.next_altered(nodes(&["eu"]), &[]).unwrap();
         assert!(may_have_reduced_replicas(&one));
         assert_warning(
-            &reduced_replicas(&known(&[&three, &one])),
+            &reduced_replica_warnings(&layout_status(&[&three, &one])),
             WarningCode::UnderReplicated,
             &[],
             &["Region eu", "keyspace default has 1 of 3 replicas"],
         );
 
         let regrown = one.next_altered(nodes(&["eu"; 3]), &[]).unwrap();
-        assert_eq!(reduced_replicas(&known(&[&three, &one, &regrown])), []);
+        assert_eq!(
+            reduced_replica_warnings(&layout_status(&[&three, &one, &regrown])),
+            []
+        );
         let lowered = one.next_altered(nodes(&["eu"]), &[alteration(1, "eu")]);
         assert_eq!(
-            reduced_replicas(&known(&[&three, &one, &lowered.unwrap()])),
+            reduced_replica_warnings(&layout_status(&[&three, &one, &lowered.unwrap()])),
             []
         );
     }
 
     #[test]
     fn a_cluster_that_was_always_small_is_healthy() {
-        let one = first(&["eu"]);
+        let one = first_layout(&["eu"]);
         let two = one.next_altered(nodes(&["eu"; 2]), &[]).unwrap();
-        assert_eq!(reduced_replicas(&known(&[&one])), []);
-        assert_eq!(reduced_replicas(&known(&[&one, &two])), []);
+        assert_eq!(reduced_replica_warnings(&layout_status(&[&one])), []);
+        assert_eq!(reduced_replica_warnings(&layout_status(&[&one, &two])), []);
     }
 
     #[test]
     fn a_shared_host_warns_unless_the_cluster_is_local() {
         assert_warning(
-            &shared_hosts(&layout_on(&["db1", "db2", "db2"])),
+            &shared_host_warnings(&layout_on(&["db1", "db2", "db2"])),
             WarningCode::SharedHost,
             &["node-2", "node-3"],
             &["host db2"],
         );
-        assert_eq!(shared_hosts(&layout_on(&["db1", "db2", "db3"])), []);
-        assert_eq!(shared_hosts(&layout_on(&["db1", "db1", "db1"])), []);
+        assert_eq!(shared_host_warnings(&layout_on(&["db1", "db2", "db3"])), []);
+        assert_eq!(shared_host_warnings(&layout_on(&["db1", "db1", "db1"])), []);
         let local = ["127.0.0.1", "127.0.0.1", "127.0.0.2"];
-        assert_eq!(shared_hosts(&layout_on(&local)), []);
+        assert_eq!(shared_host_warnings(&layout_on(&local)), []);
     }
 
     #[test]
     fn the_restarted_node_comes_first_among_those_catching_up() {
-        let layout = first(&["eu"; 3]);
+        let layout = first_layout(&["eu"; 3]);
         let mut status = status(&layout);
         for (node, uptime_s) in status.nodes.iter_mut().zip([900, 2, 900]) {
             node.maintenance.catching_up = 256;
@@ -275,7 +279,7 @@ mod tests {
 
     #[test]
     fn hints_warn_if_their_target_is_up_or_their_storage_is_full() {
-        let layout = first(&["eu"; 4]);
+        let layout = first_layout(&["eu"; 4]);
         let mut status = status(&layout);
         status.nodes[0].hints = vec![PendingHints {
             node: "node-4".to_owned(),

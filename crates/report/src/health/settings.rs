@@ -44,11 +44,11 @@ pub(super) fn mismatches(status: &ClusterStatus, machines: &MachineMap) -> Vec<W
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{assert_warning, first, status};
+    use crate::fixtures::{assert_warning, first_layout, status};
 
     #[test]
     fn a_differing_setting_names_the_minority() {
-        let layout = first(&["eu"; 3]);
+        let layout = first_layout(&["eu"; 3]);
         let mut status = status(&layout);
         for (node, value) in status.nodes.iter_mut().zip(["false", "true", "false"]) {
             node.cluster_settings = [("auto_create_buckets", value), ("max_siblings", "64")]

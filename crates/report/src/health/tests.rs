@@ -29,7 +29,7 @@ fn layout(nodes: u64) -> Layout {
     .unwrap()
 }
 
-fn well(nodes: u64) -> ClusterStatus {
+fn healthy_status(nodes: u64) -> ClusterStatus {
     let node = |id: u64| NodeStatus {
         id,
         name: format!("node-{id}"),
@@ -47,14 +47,14 @@ fn well(nodes: u64) -> ClusterStatus {
 }
 
 fn warnings_of(change: impl FnOnce(&mut ClusterStatus)) -> Vec<Warning> {
-    let mut status = well(3);
+    let mut status = healthy_status(3);
     change(&mut status);
     Overview::new(&status, &layout(3), NOW).warnings
 }
 
 #[test]
 fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
-    let overview = Overview::new(&well(3), &layout(3), NOW);
+    let overview = Overview::new(&healthy_status(3), &layout(3), NOW);
     assert_eq!(overview.warnings, []);
     let shares: f64 = overview.nodes.iter().map(|node| node.ownership).sum();
     assert!((shares - 1.0).abs() < 1e-9, "{shares}");
@@ -68,7 +68,7 @@ fn a_healthy_cluster_has_no_warnings_and_its_shares_add_up() {
 
 #[test]
 fn a_certificate_that_is_due_for_renewal_is_a_warning() {
-    let times = |renew_s| CertificateValidity {
+    let certificate = |renew_s| CertificateValidity {
         since_s: NOW - 100,
         until_s: NOW + 100,
         renew_s,
@@ -76,7 +76,7 @@ fn a_certificate_that_is_due_for_renewal_is_a_warning() {
     };
     let warnings = warnings_of(|status| {
         for (node, renew_s) in status.nodes.iter_mut().zip([NOW + 60, NOW]) {
-            node.certificate = times(renew_s);
+            node.certificate = certificate(renew_s);
         }
     });
     assert_warning(
@@ -204,7 +204,7 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
         &[],
         &["one is gone"],
     );
-    // A node whose clock is ahead does not make an old backup new.
+    // A node whose clock is ahead must not make an old backup look recent.
     let apart = warnings_of(|status| {
         for (node, ahead) in status.nodes.iter_mut().zip([0, 5 * DAY, 0]) {
             node.uptime_s = 9 * DAY;
@@ -216,18 +216,23 @@ fn a_backup_that_is_late_missing_or_endless_is_a_warning() {
             });
         }
     });
-    let is_late = |warning: &Warning| warning.code == Code::BackupOverdue;
-    assert!(apart.iter().any(is_late), "{apart:?}");
+    assert!(
+        apart
+            .iter()
+            .any(|warning| warning.code == Code::BackupOverdue),
+        "{apart:?}"
+    );
 }
 
 #[test]
 fn a_lost_machine_is_one_warning() {
     let mut nodes = layout(4).nodes().to_vec();
     for node in &mut nodes[2..] {
-        (node.machine, node.zone) = (Some("host-b".into()), "b".into());
+        node.machine = Some("host-b".into());
+        node.zone = "b".into();
     }
     let layout = layout(4).next(nodes).unwrap();
-    let mut status = well(4);
+    let mut status = healthy_status(4);
     status.nodes.pop();
     let warnings = Overview::new(&status, &layout, NOW).warnings;
     assert_warning(&warnings, Code::NodeDown, &["node-4"], &[]);
@@ -258,7 +263,7 @@ fn a_node_that_is_down_is_named_once_with_its_address() {
 }
 
 #[test]
-fn a_neighbour_in_its_process_says_why_a_node_is_down() {
+fn a_colocated_node_reports_why_a_node_is_down() {
     let warnings = warnings_of(|status| {
         status.nodes.remove(1);
         status.silent.push("node-2".into());
@@ -275,7 +280,7 @@ fn a_neighbour_in_its_process_says_why_a_node_is_down() {
 
 #[test]
 fn a_node_that_only_one_other_cannot_reach_is_not_down() {
-    let mut status = well(3);
+    let mut status = healthy_status(3);
     status.nodes.remove(1);
     status.silent.push("node-2".into());
     status.nodes[0].unreachable.push("node-2".into());
@@ -294,7 +299,7 @@ fn a_node_that_only_one_other_cannot_reach_is_not_down() {
 }
 
 #[test]
-fn a_joining_node_that_is_down_is_no_fault_of_the_network() {
+fn a_down_joining_node_is_not_reported_as_a_network_partition() {
     let warnings = warnings_of(|status| {
         status.silent.push("node-4".into());
         status.nodes[0].unreachable.push("node-4".into());
@@ -309,7 +314,7 @@ fn a_joining_node_that_is_down_is_no_fault_of_the_network() {
 
 #[test]
 fn a_non_member_is_a_note_and_not_a_warning() {
-    let mut status = well(3);
+    let mut status = healthy_status(3);
     status.non_members.push(NonMember {
         id: quorate_ring::NodeId(4),
         name: "node-4".into(),
@@ -331,7 +336,7 @@ fn a_non_member_is_a_note_and_not_a_warning() {
     let notes = Overview::new(&status, &layout(3), NOW).notes;
     assert_warning(&notes, Code::NodeRemoved, &["node-4"], &[]);
     assert!(!notes[0].message.contains("cluster join"));
-    // A copy of a node is a problem.
+    // A duplicate of a member is a warning, not a note.
     status.non_members[0].is_duplicate = true;
     let overview = Overview::new(&status, &layout(3), NOW);
     assert_eq!(overview.notes, []);
@@ -371,28 +376,30 @@ fn unready_nodes_full_disks_and_old_layouts_are_warnings() {
     assert_warning(&warnings, Code::DiskSpaceLow, &["node-1"], &["5 bytes"]);
     let warnings = warnings_of(|status| status.nodes[0].disk_free_bytes = 0);
     assert_eq!(warnings, [], "0 is unknown");
-    let rejects = |status: &mut ClusterStatus| status.nodes[0].disk_reserve_bytes = 2_000;
     assert_warning(
-        &warnings_of(rejects),
+        &warnings_of(|status| status.nodes[0].disk_reserve_bytes = 2_000),
         Code::DiskFull,
         &["node-1"],
         &["2000"],
     );
-    let waits = |status: &mut ClusterStatus| status.nodes[1].disk_backlog_bytes = 100 << 20;
     assert_warning(
-        &warnings_of(waits),
+        &warnings_of(|status| status.nodes[1].disk_backlog_bytes = 100 << 20),
         Code::DiskSlow,
         &["node-2"],
         &["100 MiB"],
     );
-    let another = |layout_s| {
+    let with_newer_layout = |layout_s| {
         warnings_of(|status| {
             status.nodes[2].layout_version = 2;
             status.nodes[2].layout_s = layout_s;
         })
     };
-    assert_eq!(another(3), [], "a layout of a few seconds is no warning");
-    let warnings = another(60);
+    assert_eq!(
+        with_newer_layout(3),
+        [],
+        "a layout of a few seconds is no warning"
+    );
+    let warnings = with_newer_layout(60);
     assert_eq!(warnings.len(), 2, "{warnings:?}");
     assert_warning(
         &warnings[1..],
@@ -432,7 +439,7 @@ fn lost_state_and_corruption_are_warnings() {
 fn the_node_whose_secret_differs_is_named() {
     let warnings = warnings_of(|status| status.nodes[1].secret = 7);
     assert_warning(&warnings, Code::SecretMismatch, &["node-2"], &[]);
-    let mut two = well(2);
+    let mut two = healthy_status(2);
     two.nodes[0].secret = 7;
     let overview = Overview::new(&two, &layout(2), NOW);
     assert_warning(
@@ -471,7 +478,7 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
     let warnings = warnings_of(|status| status.nodes[1].clock_s = 0);
     assert_eq!(warnings, [], "0 is unknown");
     // Two nodes, and a caller whose clock agrees with one of them.
-    let mut two = well(2);
+    let mut two = healthy_status(2);
     two.nodes[0].clock_s = NOW - 3_600;
     assert_warning(
         &Overview::new(&two, &layout(2), NOW).warnings,
@@ -485,7 +492,7 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
         &["node-1", "node-2"],
         &[],
     );
-    let mut single = well(1);
+    let mut single = healthy_status(1);
     single.nodes[0].clock_s = NOW - 3_600;
     assert_warning(
         &Overview::new(&single, &layout(1), NOW).warnings,
@@ -496,8 +503,8 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
 }
 
 #[test]
-fn a_node_that_sheds_is_named_with_its_busiest_client() {
-    let sheds = |credential: Option<&str>| {
+fn an_overloaded_node_is_named_with_its_busiest_client() {
+    let overloaded_by = |credential: Option<&str>| {
         warnings_of(|status| {
             status.nodes[1].traffic.overload = Some(OverloadStatus {
                 rejected: 1_234,
@@ -508,13 +515,13 @@ fn a_node_that_sheds_is_named_with_its_busiest_client() {
         })
     };
     assert_warning(
-        &sheds(Some("shop")),
+        &overloaded_by(Some("shop")),
         Code::NodeOverloaded,
         &["node-2"],
         &["1234 requests", "'shop'", "87%"],
     );
     assert_warning(
-        &sheds(None),
+        &overloaded_by(None),
         Code::NodeOverloaded,
         &["node-2"],
         &["anonymous", "87%"],

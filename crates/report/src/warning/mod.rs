@@ -71,16 +71,21 @@ impl Warning {
                 _ => Err(index),
             },
         );
-        let merge = |group: Vec<(usize, &Warning)>| {
-            let mut first = group[0].1.clone();
-            if group.len() == 1 {
-                return first;
-            }
-            let nodes = Vec::from_iter(group.iter().map(|(_, warning)| &*warning.nodes[0]));
-            first.message += &format!(" Affects {}.", machines.names(&nodes).join(", "));
-            first.with_nodes(&nodes)
-        };
-        groups.into_iter().map(merge).collect()
+        groups
+            .into_iter()
+            .map(|group| {
+                let mut first = group[0].1.clone();
+                if group.len() == 1 {
+                    return first;
+                }
+                let nodes: Vec<_> = group
+                    .iter()
+                    .map(|(_, warning)| &*warning.nodes[0])
+                    .collect();
+                first.message += &format!(" Affects {}.", machines.names(&nodes).join(", "));
+                first.with_nodes(&nodes)
+            })
+            .collect()
     }
 }
 

@@ -56,8 +56,9 @@ fn alter(layout: &Layout, set: &Keyspace, to: Replication) -> Result<Layout, Lay
 
 /// Five nodes in each of these regions. Their ids descend in the alphabet: `us`, `eu`, `ap`.
 fn in_regions(regions: &[&str]) -> Vec<NodeSpec> {
-    let all = [("us", 10_u64), ("eu", 20), ("ap", 30)].into_iter();
-    let wanted = all.filter(|(region, _)| regions.contains(region));
+    let wanted = [("us", 10_u64), ("eu", 20), ("ap", 30)]
+        .into_iter()
+        .filter(|(region, _)| regions.contains(region));
     let nodes =
         wanted.flat_map(|(region, id)| (id..id + 5).map(move |id| node(id, 1, region, "a")));
     nodes.collect()
@@ -69,8 +70,11 @@ fn home(layout: &Layout, set: &Keyspace) -> Option<String> {
 
 /// The regions of a set's primaries, in the order of the preference list.
 fn region_order(layout: &Layout, set: &Keyspace) -> Vec<String> {
-    let primaries = layout.primaries(Partition(0), set).into_iter();
-    let mut regions = Vec::from_iter(primaries.map(|id| layout.node(id).unwrap().region.clone()));
+    let mut regions: Vec<_> = layout
+        .primaries(Partition(0), set)
+        .into_iter()
+        .map(|id| layout.node(id).unwrap().region.clone())
+        .collect();
     regions.dedup();
     regions
 }
@@ -123,7 +127,7 @@ fn a1_the_name_and_the_salt_are_part_of_the_id() {
         named("shops"),
         Keyspace::of_cluster(3).unwrap(),
     ];
-    let ids = BTreeSet::from_iter(sets.iter().map(Keyspace::id));
+    let ids: BTreeSet<_> = sets.iter().map(Keyspace::id).collect();
     assert_eq!(ids.len(), sets.len());
     for set in &sets {
         let json = serde_json::to_string(set).unwrap();
@@ -143,7 +147,7 @@ fn a1_the_name_and_the_salt_are_part_of_the_id() {
 fn a2_losses_follow_the_present_replication() {
     let three = first(16, 3, in_regions(&["eu"]));
     let five = alter(&three, &default_set(), copies(5)).unwrap();
-    let dead = BTreeSet::from_iter(three.replicas_of(Partition(0), "eu").take(2));
+    let dead: BTreeSet<_> = three.replicas_of(Partition(0), "eu").take(2).collect();
     assert!(!three.losses(&default_set(), &dead).is_none());
     assert!(five.losses(&default_set(), &dead).is_none());
 }
@@ -184,12 +188,15 @@ fn impossible_alterations_are_rejected_with_the_reason() {
 #[test]
 fn the_number_of_altered_sets_is_limited() {
     let layout = first(16, 3, in_regions(&["eu"]));
-    let alterations = Vec::from_iter((0..ALTERED_KEYSPACES_MAX).map(|i| ReplicationChange {
-        keyspace: named(&format!("set-{i}")),
-        to: copies(2),
-    }));
-    let full = layout.next_altered(layout.nodes().to_vec(), &alterations);
-    let full = full.unwrap();
+    let alterations: Vec<_> = (0..ALTERED_KEYSPACES_MAX)
+        .map(|i| ReplicationChange {
+            keyspace: named(&format!("set-{i}")),
+            to: copies(2),
+        })
+        .collect();
+    let full = layout
+        .next_altered(layout.nodes().to_vec(), &alterations)
+        .unwrap();
     assert!(alter(&full, &named("set-0"), copies(1)).is_ok());
     let rejected = alter(&full, &named("another"), copies(1));
     assert_eq!(rejected, Err(LayoutError::TooManyAlteredKeyspaces));
@@ -224,7 +231,7 @@ fn an_alteration_may_name_a_region_that_joins_in_the_same_layout() {
 #[test]
 fn a5_equal_nodes_keep_their_three_copies_while_lists_grow_and_shrink() {
     let in_zones =
-        |count: u8, zones: u8| nodes(&Vec::from_iter((0..count).map(|i| (1, i % zones))));
+        |count: u8, zones: u8| nodes(&(0..count).map(|i| (1, i % zones)).collect::<Vec<_>>());
     let two_on_each_machine = (0..16_u64).map(|id| NodeSpec {
         machine: Some(format!("host-{}", id / 2)),
         ..node(id, 1, "eu", "a")
@@ -296,7 +303,8 @@ fn a5_lists_are_as_long_as_the_greatest_n_in_their_region() {
 fn assert_balanced(layout: &Layout, length: u8) {
     let oracle = PlacementOracle::new(layout.nodes(), layout.partitions(), length);
     oracle.assert_lists(layout);
-    let (peak, bound) = (oracle.peak(layout), oracle.peak_bound());
+    let peak = oracle.peak(layout);
+    let bound = oracle.peak_bound();
     assert_eq!(peak.replicas * bound.weight, bound.replicas * peak.weight);
 }
 
@@ -377,8 +385,9 @@ fn a8_a_home_that_leaves_the_cluster_does_not_return() {
 
 /// The order of its regions follows neither from their names nor from their node ids.
 fn altered_layout() -> Layout {
-    let layout = first(16, 3, in_regions(&["eu"]));
-    let layout = layout.next(in_regions(&["us", "eu", "ap"])).unwrap();
+    let layout = first(16, 3, in_regions(&["eu"]))
+        .next(in_regions(&["us", "eu", "ap"]))
+        .unwrap();
     let to = Replication {
         n: 5,
         ..with_home("us", only_in(&["eu", "us"]))
@@ -425,7 +434,10 @@ fn every_field_of_the_table_is_in_the_digest() {
         |f| row_of(f)["regions"] = json!(["ap", "us"]),
         |f| row_of(f)["home"] = json!("eu"),
     ];
-    let digests = BTreeSet::from_iter(changes.map(|change| read(change).unwrap().digest()));
+    let digests: BTreeSet<_> = changes
+        .into_iter()
+        .map(|change| read(change).unwrap().digest())
+        .collect();
     assert_eq!(digests.len(), changes.len());
     assert!(read(|f| row_of(f)["n"] = json!(0)).is_err());
 }

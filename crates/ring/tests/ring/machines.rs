@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 /// Nodes on machines, given by the weights of the nodes of each machine. Every machine is in a zone
 /// of its own.
 fn on_machines(machines: &[Vec<u32>]) -> Vec<NodeSpec> {
-    let all = machines.iter().enumerate();
-    let all = all.flat_map(|(at, weights)| weights.iter().map(move |weight| (at, *weight)));
+    let all = machines
+        .iter()
+        .enumerate()
+        .flat_map(|(at, weights)| weights.iter().map(move |weight| (at, *weight)));
     (1..)
         .zip(all)
         .map(|(id, (at, weight))| NodeSpec {

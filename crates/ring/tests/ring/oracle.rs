@@ -84,7 +84,8 @@ impl Graph {
     /// Sends one unit after another along the cheapest path (Bellman and Ford, with a queue).
     /// Returns flow and cost.
     fn min_cost(&mut self, source: usize, sink: usize) -> (u64, i64) {
-        let (mut sent, mut cost) = (0, 0);
+        let mut sent = 0;
+        let mut cost = 0;
         loop {
             let mut best = vec![i64::MAX; self.out.len()];
             let mut by = vec![usize::MAX; self.out.len()];

@@ -23,24 +23,26 @@ fn fair(layout: &Layout) -> BTreeMap<NodeId, u64> {
 /// peak aside.
 pub(crate) fn band(layout: &Layout) -> BTreeMap<NodeId, (u64, u64)> {
     let slack = |replicas: u64| (replicas / 20).max(1);
-    let fair = fair(layout).into_iter();
-    fair.map(|(id, replicas)| {
-        (
-            id,
+    fair(layout)
+        .into_iter()
+        .map(|(id, replicas)| {
             (
-                replicas.saturating_sub(slack(replicas)),
-                replicas + slack(replicas),
-            ),
-        )
-    })
-    .collect()
+                id,
+                (
+                    replicas.saturating_sub(slack(replicas)),
+                    replicas + slack(replicas),
+                ),
+            )
+        })
+        .collect()
 }
 
 /// Asserts everything that holds for any layout, no matter how it was made.
 fn assert_sound(layout: &Layout) {
     let oracle = PlacementOracle::new(layout.nodes(), layout.partitions(), layout.replicas());
     oracle.assert_lists(layout);
-    let (peak, bound) = (oracle.peak(layout), oracle.peak_bound());
+    let peak = oracle.peak(layout);
+    let bound = oracle.peak_bound();
     assert_eq!(
         peak.replicas * bound.weight,
         bound.replicas * peak.weight,
@@ -104,12 +106,14 @@ proptest! {
         };
         for from in layout.nodes() {
             for to in layout.nodes() {
-                let (has, gets) = (load[&from.id].replicas, load[&to.id].replicas);
+                let has = load[&from.id].replicas;
+                let gets = load[&to.id].replicas;
                 let worth = u64::from(gets + 1) * u64::from(from.weight)
                     < u64::from(has) * u64::from(to.weight);
                 // Between zones, a replica can pass only if neither zone is at a bound. That is
                 // exact for three copies in one to three zones.
-                let (a, b) = (in_zone(&from.zone), in_zone(&to.zone));
+                let a = in_zone(&from.zone);
+                let b = in_zone(&to.zone);
                 let pass = from.zone == to.zone || (a % 64 != 0 && b % 64 != 0);
                 prop_assert!(!(worth && pass && gets < 64), "{} to {}", from.name, to.name);
             }

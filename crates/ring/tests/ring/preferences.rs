@@ -15,7 +15,8 @@ fn regional() -> Layout {
 }
 
 fn assert_complete(layout: &Layout, partition: Partition, set: &Keyspace) {
-    let (preference, present) = (layout.preference(partition, set), layout.replication(set));
+    let preference = layout.preference(partition, set);
+    let present = layout.replication(set);
     let expected: usize = layout
         .regions()
         .filter(|region| present.covers(region))
@@ -51,7 +52,8 @@ proptest! {
         let set = |n| Keyspace::new(n, None).unwrap();
         assert_complete(&layout, p, &set(n));
         // A bucket with more copies has all the replicas of one with fewer, in the same order.
-        let (small, large) = (layout.preference(p, &set(n)), layout.preference(p, &set(n + 1)));
+        let small = layout.preference(p, &set(n));
+        let large = layout.preference(p, &set(n + 1));
         prop_assert!(large.primaries.starts_with(&small.primaries));
         let replicas: Vec<NodeId> = layout.replicas_of(p, "eu").collect();
         let primaries = &large.primaries;
@@ -97,7 +99,9 @@ fn fallbacks_walk_the_ring_clockwise() {
             walked
         };
         // The nodes of the other regions take turns: four of one, two of the other.
-        let (eu, ap, us) = (clockwise("eu"), clockwise("ap"), clockwise("us"));
+        let eu = clockwise("eu");
+        let ap = clockwise("ap");
+        let us = clockwise("us");
         assert_eq!(preference.primaries, eu[..1]);
         let turns = [ap[0], us[0], ap[1], us[1], ap[2], ap[3]];
         let walked = [&eu[1..], &turns].concat();

@@ -66,7 +66,8 @@ impl Framing {
                 return;
             }
             let length = usize::from(u16::from_le_bytes([length_low, length_high]));
-            // This is a short tail in the last block. Elsewhere, RocksDB reports it.
+            // In the last block, this is a torn tail. In any other block, RocksDB reports
+            // corruption.
             let Some((payload, rest)) = body.split_at_checked(length) else {
                 return;
             };

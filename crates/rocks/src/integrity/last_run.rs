@@ -1,7 +1,7 @@
 //! The file `db/LAST_RUN`: what the next start can expect of the WAL and the MANIFEST.
 //!
-//! It is replaced before the first write of a run, and after the flush at shutdown. It only
-//! sharpens the checks, so a missing or damaged file is ignored.
+//! It is replaced before the first write of a run, and after the flush at shutdown. It only enables
+//! stricter checks, so a missing or damaged file is ignored.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use super::framing::Framing;
 use crate::files::{LAST_RUN, current_manifest, is_missing};
 
-/// How the latest run has left the WAL.
+/// The state in which the previous run left the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WalState {
     /// Any number of writes may be unsynced.
@@ -75,12 +75,12 @@ impl LastRun {
         }
         let name = path.file_name().unwrap_or_default();
         let line = format!("{} {} {valid_bytes}\n", wal.name(), name.display());
-        let draft = dir.join(LAST_RUN).with_extension("new");
-        let mut file = File::create(&draft)?;
+        let temporary = dir.join(LAST_RUN).with_extension("new");
+        let mut file = File::create(&temporary)?;
         // The second copy of the line serves as a checksum.
         file.write_all(line.repeat(2).as_bytes())?;
         file.sync_all()?;
-        fs::rename(draft, dir.join(LAST_RUN))?;
+        fs::rename(temporary, dir.join(LAST_RUN))?;
         File::open(dir)?.sync_all()
     }
 }

@@ -25,7 +25,7 @@ const TAIL_BYTES: u64 = 64;
 /// The files of an open database, as of the previous check.
 #[derive(Debug)]
 pub(crate) struct LiveFiles {
-    /// The directory that the database's path named when it was opened.
+    /// A handle to the database directory, to detect that its path now refers to a different one.
     opened: File,
     manifest: Option<(PathBuf, Tail)>,
     wals: BTreeMap<PathBuf, Tail>,
@@ -49,12 +49,12 @@ impl LiveFiles {
         Ok(files)
     }
 
-    /// Checks that the next start will find all data, and repairs the WAL if necessary.
+    /// Checks that all data would survive a restart, and repairs the WAL if necessary.
     ///
     /// # Errors
-    /// The damage, and a recovery hint.
+    /// A description of the damage, with a recovery hint.
     pub(crate) fn check(&mut self, db: &DB) -> Result<(), String> {
-        // The file system may reject access for a moment. A write reports that.
+        // Ignore I/O errors, which may be transient. If they persist, a write reports them.
         if let Ok(Some(damage)) = self.irreparable_damage(db) {
             return Err(format!(
                 "database files were deleted, truncated, moved or unmounted while the node was \
@@ -153,7 +153,8 @@ struct Tail {
 }
 
 impl Tail {
-    /// Moves on to the file's current end. Returns false instead if the previous tail is gone.
+    /// Advances to the file's current end. Returns false if the previous tail is missing or has
+    /// changed.
     fn advance(&mut self, path: &Path) -> io::Result<bool> {
         let file = match File::open(path) {
             Err(error) if is_missing(&error) => return Ok(false),
@@ -165,7 +166,7 @@ impl Tail {
         if read_at(&file, self.offset, self.bytes.len())? != self.bytes {
             return Ok(false);
         }
-        // This finds a truncation before the first sample, because no header is all zeros.
+        // No valid header is all zeros, so this detects a truncation that preceded the first check.
         if read_at(&file, 0, HEADER_BYTES)? == [0; HEADER_BYTES] {
             return Ok(false);
         }

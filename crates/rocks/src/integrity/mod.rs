@@ -77,7 +77,7 @@ fn manifest_damage(dir: &Path, last_run: Option<&LastRun>) -> Result<Option<Stri
             framing.valid_bytes, run.manifest_bytes
         )));
     }
-    // A power loss can leave a tail of zeros, which RocksDB rightly ignores.
+    // A power loss can leave a tail of zeros, which is safe for RocksDB to ignore.
     if framing.has_invalid_data {
         framing
             .expose_invalid_header(&path)
@@ -143,8 +143,8 @@ fn replay_wal(
     if reason.contains("Missing WAL") {
         return Err(directory.corrupt(reason));
     }
-    // RocksDB compares sizes only after it has found the file's last batch. So nothing is lost: a
-    // write was cut short by a full disk, and RocksDB has then started a new file by itself.
+    // RocksDB compares sizes only after it has found the file's last batch, so nothing is lost.
+    // This happens when a full disk truncates a write and RocksDB switches to a new file.
     if reason.contains("Mismatched size of the WAL")
         && let Ok(verified) = open_read_only(directory, options, WalRecovery::Unchained)
     {
@@ -155,7 +155,7 @@ fn replay_wal(
     let mut verified = open_read_only(directory, options, WalRecovery::PointInTime)?;
     let recovered = verified.db.latest_sequence_number();
     sequences.retain(|&sequence| sequence > recovered);
-    // Each interrupted recovery leaves an empty batch that repeats the first lost number.
+    // Each interrupted recovery leaves an empty batch that repeats the first lost sequence number.
     sequences.sort_unstable();
     sequences.dedup();
     let lost_batches = sequences.len();

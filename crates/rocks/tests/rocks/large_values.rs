@@ -95,10 +95,12 @@ fn a_seek_that_ends_before_large_values_does_not_read_them() {
         context.reset();
         for number in 0..=COUNT {
             // The next entry after each of these ranges is a large value of another bucket.
-            let (from, to) = (key(number, "a"), key(number, "b"));
+            let from = key(number, "a");
+            let to = key(number, "b");
             assert_eq!(rocks.scan(family, &from, Some(&to), 1).unwrap(), []);
         }
-        let (from, to) = (key(COUNT, "notes"), key(COUNT, "notet"));
+        let from = key(COUNT, "notes");
+        let to = key(COUNT, "notet");
         let found = rocks.scan(family, &from, Some(&to), 10).unwrap();
         assert_eq!(found.len(), 1);
         let read = context.metric(PerfMetric::BlockReadByte);
@@ -218,7 +220,8 @@ fn the_space_of_small_values_is_freed_without_further_writes() {
     for by_range in [false, true] {
         let dir = tempdir().unwrap();
         let mut rocks = open(dir.path());
-        let (mut puts, mut deletes) = (Batch::new(), Batch::new());
+        let mut puts = Batch::new();
+        let mut deletes = Batch::new();
         for number in 0..2_000 {
             puts.put(Family::Records, key(number, ""), noise(number, 1_000));
             deletes.delete(Family::Records, key(number, ""));

@@ -82,7 +82,9 @@ fn values(round: u32, name: &str, count: u32) -> impl Iterator<Item = (Family, S
 fn found(dir: &Path) -> usize {
     let entries = std::fs::read_dir(dir.join("db")).unwrap();
     // RocksDB may delete a file meanwhile.
-    let files = Vec::from_iter(entries.flat_map(|entry| std::fs::read(entry.unwrap().path())));
+    let files: Vec<_> = entries
+        .flat_map(|entry| std::fs::read(entry.unwrap().path()))
+        .collect();
     let has = |part: &[u8]| {
         let mut windows = files.iter().flat_map(|file| file.windows(part.len()));
         windows.any(|window| window == part)

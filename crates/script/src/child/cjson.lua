@@ -1,11 +1,11 @@
 -- Returns the library `cjson`, with the settings that it has in Redis.
 --
--- It is written in Lua, so the limits of a script's memory and time apply to it. It keeps no state
--- between calls, and uses only raw accesses, so no code of the script runs here.
+-- It is written in Lua, so the script's memory and time limits apply to it. It keeps no state
+-- between calls, and uses only raw accesses, so none of the script's metamethods runs here.
 local null = ...
 
 local DEPTH_MAX = 1000
--- An array may have any gaps up to this length. Beyond it, at least half of it must be filled.
+-- Arrays up to this length may be arbitrarily sparse. Longer ones must be at least half full.
 local SPARSE_LENGTH_MAX = 10
 local INDEX_MAX = 2 ^ 31 - 1
 
@@ -84,7 +84,7 @@ local function read_code_point(text, at)
     elseif code >= 0xD800 and code < 0xE000 then
         expected('a pair of surrogates', at)
     end
-    -- Each further byte takes six bits, and leaves one bit less to the first byte.
+    -- Each continuation byte holds six bits, and leaves one bit fewer in the leading byte.
     local tail, mark, room = '', 0, 0x80
     while code >= room do
         tail, code = string.char(0x80 + code % 0x40) .. tail, math.floor(code / 0x40)
@@ -117,7 +117,7 @@ local function read(text, from, depth)
     if character == '"' then return read_string(text, at + 1) end
     local closer = closers[character]
     if not closer then
-        -- As in Redis, a number is all that `strtod` accepts, also `0x10` and `inf`.
+        -- As in Redis, a number is anything that `strtod` accepts, including `0x10` and `inf`.
         local word = text:match('^[%w.+-]*', at)
         local value = literals[word]
         if value == nil then value = tonumber(word) or expected('value', at) end
@@ -156,8 +156,8 @@ local function decode(text, depth)
     return value
 end
 
--- Errors get the line of the script. That of the memory stays as it is, because the prelude
--- recognizes it by its text.
+-- Errors are prefixed with the script's line number, except for the out-of-memory error, which the
+-- prelude recognizes by its exact text.
 local function exported(name, convert)
     return function(...)
         if select('#', ...) ~= 1 then

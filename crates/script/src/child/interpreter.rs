@@ -11,16 +11,17 @@ use super::{Limits, convert, fail, receive, send};
 use crate::Failure;
 use crate::wire::{Writer, kind};
 
-/// Returns the function that runs a script with fresh globals.
+/// A Lua chunk that returns the function which runs a script with fresh globals.
 const PRELUDE: &str = include_str!("prelude.lua");
-/// Returns the library `cjson`.
+/// A Lua chunk that returns the `cjson` library.
 const CJSON: &str = include_str!("cjson.lua");
-/// The name of every script in errors.
+/// The chunk name of every script, as shown in error messages.
 const NAME: &str = "@user_script";
 /// How much garbage a script may leave to the next one, in bytes. Garbage counts towards the limit,
 /// because Lua 5.1 does not collect it when an allocation fails.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
-/// The maximum length of the compiler's error, in characters. It quotes a token of any length.
+/// Compile errors are truncated to this many characters, because they can quote a token of any
+/// length.
 const ERROR_CHARS_MAX: usize = 500;
 
 pub(super) struct Interpreter {
@@ -31,8 +32,8 @@ pub(super) struct Interpreter {
     scripts: Vec<(Function, LuaString)>,
     /// The memory in use after the last full collection, in bytes.
     live_bytes: usize,
-    /// The parser does not protect the name of a script from the garbage collector
-    /// (CVE-2025-49844). Lua keeps equal strings once, so this reference protects it.
+    /// The parser does not protect a script's chunk name from the garbage collector
+    /// (CVE-2025-49844). Lua interns strings, so this reference keeps the name alive.
     _name: LuaString,
 }
 
@@ -54,10 +55,10 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory)?;
         let call = lua.create_function(move |lua, (argv, count, is_resp3)| {
-            Ok(call(lua, limits, &argv, count, is_resp3).unwrap_or_else(|why| fail(&why)))
+            Ok(call(lua, limits, &argv, count, is_resp3).unwrap_or_else(|failure| fail(&failure)))
         })?;
-        let digest = |_: &Lua, text: LuaString| Ok(crate::script::digest(&text.as_bytes()));
-        let digest = lua.create_function(digest)?;
+        let digest =
+            lua.create_function(|_, text: LuaString| Ok(crate::script::digest(&text.as_bytes())))?;
         let seed = lua.create_function(|_, ()| Ok(RandomState::new().hash_one(()) as i32))?;
         let cjson: Table = lua.load(CJSON).set_name("@cjson").call(Value::NULL)?;
         let prelude = lua.load(PRELUDE).set_name("@prelude");
@@ -71,19 +72,23 @@ impl Interpreter {
         })
     }
 
-    /// Compiles a script, which gets the next number.
+    /// Compiles a script, and assigns it the next script number.
     pub(super) fn load(&mut self, digest: &[u8], code: &[u8]) -> Result<(), Failure> {
-        // Lua does not check byte code.
-        let script = self.lua.load(code).set_name(NAME).set_mode(ChunkMode::Text);
-        let script = script.into_function()?;
+        // Accept only source text, because Lua does not verify bytecode.
+        let script = self
+            .lua
+            .load(code)
+            .set_name(NAME)
+            .set_mode(ChunkMode::Text)
+            .into_function()?;
         self.scripts.push((script, self.lua.create_string(digest)?));
         Ok(())
     }
 
-    /// Forgets all scripts.
-    pub(super) fn forget(&mut self) -> Result<(), Failure> {
+    /// Drops all compiled scripts.
+    pub(super) fn clear_scripts(&mut self) -> Result<(), Failure> {
         self.scripts.clear();
-        self.collect()
+        self.collect_garbage()
     }
 
     /// Runs a script. Returns the frame with its reply.
@@ -94,7 +99,8 @@ impl Interpreter {
         arguments: Vec<Bytes>,
     ) -> Result<Writer, Failure> {
         let (script, digest) = self.scripts.get(number).ok_or(Failure::Crashed)?;
-        let (keys, arguments) = (self.list(keys)?, self.list(arguments)?);
+        let keys = self.create_string_table(keys)?;
+        let arguments = self.create_string_table(arguments)?;
         let (value, is_resp3, is_out_of_memory): (Value, bool, bool) =
             self.run.call((script, digest, keys, arguments))?;
         if is_out_of_memory {
@@ -104,7 +110,7 @@ impl Interpreter {
         }
     }
 
-    fn list(&self, arguments: Vec<Bytes>) -> mlua::Result<Table> {
+    fn create_string_table(&self, arguments: Vec<Bytes>) -> mlua::Result<Table> {
         let list = self.lua.create_table_with_capacity(arguments.len(), 0)?;
         for (index, argument) in arguments.into_iter().enumerate() {
             list.raw_seti(index + 1, self.lua.create_string(argument)?)?;
@@ -112,24 +118,24 @@ impl Interpreter {
         Ok(list)
     }
 
-    /// Frees what the last script has left, if it is much.
-    pub(super) fn tidy(&mut self) -> Result<(), Failure> {
+    /// Runs a full collection if scripts have left more than [`GARBAGE_BYTES_MAX`] of garbage.
+    pub(super) fn collect_garbage_if_needed(&mut self) -> Result<(), Failure> {
         if self.lua.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
-            self.collect()
+            self.collect_garbage()
         } else {
             Ok(())
         }
     }
 
-    fn collect(&mut self) -> Result<(), Failure> {
+    fn collect_garbage(&mut self) -> Result<(), Failure> {
         self.lua.gc_collect()?;
         self.live_bytes = self.lua.used_memory();
         Ok(())
     }
 }
 
-/// `redis.pcall`: asks the parent. The arguments come in a table, because Rust can refer to only a
-/// few thousand values of Lua at a time.
+/// `redis.pcall`: sends the command to the parent and waits for the reply. The arguments are passed
+/// in a table, because Rust can reference only a few thousand Lua values at a time.
 fn call(
     lua: &Lua,
     limits: Limits,
@@ -138,17 +144,17 @@ fn call(
     is_resp3: bool,
 ) -> Result<Value, Failure> {
     if count == 0 {
-        let why = "ERR Please specify at least one argument for this redis.call()";
-        return Ok(convert::field(lua, "err", why)?);
+        let message = "ERR Please specify at least one argument for this redis.call()";
+        return Ok(convert::single_field_table(lua, "err", message)?);
     }
     let Some(frame) = convert::call_frame(argv, count, limits.call)? else {
-        let why = "ERR Lua redis lib command arguments must be strings or integers";
-        return Ok(convert::field(lua, "err", why)?);
+        let message = "ERR Lua redis lib command arguments must be strings or integers";
+        return Ok(convert::single_field_table(lua, "err", message)?);
     };
     send(frame);
     let mut response = receive();
     match response.byte()? {
-        kind::RESPONSE => Ok(convert::value_of(lua, &response.reply(0)?, is_resp3)?),
+        kind::RESPONSE => Ok(convert::reply_to_lua(lua, &response.reply(0)?, is_resp3)?),
         _ => Err(Failure::Crashed),
     }
 }

@@ -15,16 +15,16 @@ use self::interpreter::Interpreter;
 use crate::wire::{HEADER, Reader, Writer, kind};
 use crate::{Failure, Settings, system};
 
-/// The first argument of a child. It sets its limits, and executes itself with [`SERVE`]. The
-/// second start is needed because the allocator reserves a gigabyte before `main` begins, and a
-/// later limit would not apply within this space.
+/// The first argument of a new child, which sets its resource limits and then re-executes itself
+/// with [`SERVE`]. The `exec` is needed because the allocator reserves a gigabyte before `main`
+/// starts, and a later limit would not apply within that space.
 const START: &str = "--start-script-child";
 const SERVE: &str = "--serve-scripts";
-/// The address space of a child beside the data of scripts, in bytes: the program, its libraries,
-/// the stack, and what the allocator loses by alignment.
+/// The address space that a child needs in addition to script data, in bytes: the program, its
+/// libraries, the stack, and the allocator's alignment overhead.
 const PROGRAM_BYTES: usize = 256 << 20;
 
-/// The limits that a child applies by itself, in bytes.
+/// The limits that a child enforces itself, in bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     memory: usize,
@@ -49,7 +49,8 @@ impl Limits {
         })
     }
 
-    /// A buffer that grows exists twice for a moment.
+    /// Returns the address space limit. The data limits count twice, because a growing buffer is
+    /// briefly duplicated.
     fn address_space(self) -> u64 {
         (PROGRAM_BYTES + 2 * (self.memory + self.call + self.reply)) as u64
     }
@@ -65,8 +66,8 @@ pub(crate) fn command(settings: &Settings) -> Command {
     limits.command(&settings.program, START)
 }
 
-/// If a [`Pool`](crate::Pool) has started this process, runs its scripts and never returns. Call
-/// it first in `main`, before any thread is started.
+/// If this process was started by a [`Pool`](crate::Pool), serves its scripts and never returns.
+/// Call this first in `main`, before any thread is started.
 pub fn run_if_child() {
     let stage = env::args_os().nth(1).unwrap_or_default();
     if stage != START && stage != SERVE {
@@ -76,11 +77,15 @@ pub fn run_if_child() {
         process::exit(2);
     };
     if stage == START {
-        let why = system::limit(limits.address_space()).err();
-        fail(&Failure::CannotConfine(why.unwrap_or_else(|| {
-            let error = limits.command(Path::new("/proc/self/exe"), SERVE).exec();
-            format!("/proc/self/exe: {error}")
-        })));
+        let reason = match system::set_resource_limits(limits.address_space()) {
+            Err(reason) => reason,
+            Ok(()) => {
+                // `exec` returns only if it fails.
+                let error = limits.command(Path::new("/proc/self/exe"), SERVE).exec();
+                format!("/proc/self/exe: {error}")
+            }
+        };
+        fail(&Failure::CannotConfine(reason));
     }
     let Err(failure) = serve(limits);
     fail(&failure)
@@ -95,11 +100,11 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
         let response = match request.byte()? {
             kind::LOAD => {
                 if request.byte()? != 0 {
-                    interpreter.forget()?;
+                    interpreter.clear_scripts()?;
                 }
                 match interpreter.load(&request.bytes()?, &request.bytes()?) {
                     Ok(()) => Writer::new(kind::READY),
-                    Err(failure @ Failure::DoesNotCompile(_)) => frame_of(&failure),
+                    Err(failure @ Failure::DoesNotCompile(_)) => failure_frame(&failure),
                     Err(failure) => return Err(failure),
                 }
             }
@@ -109,33 +114,34 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
             _ => return Err(Failure::Crashed),
         };
         send(response);
-        interpreter.tidy()?;
+        interpreter.collect_garbage_if_needed()?;
     }
 }
 
-fn frame_of(failure: &Failure) -> Writer {
-    let (kind, why) = match failure {
-        Failure::CannotConfine(why) => (kind::CANNOT_CONFINE, Some(why)),
-        Failure::DoesNotCompile(why) => (kind::DOES_NOT_COMPILE, Some(why)),
+fn failure_frame(failure: &Failure) -> Writer {
+    let (kind, reason) = match failure {
+        Failure::CannotConfine(reason) => (kind::CANNOT_CONFINE, Some(reason)),
+        Failure::DoesNotCompile(reason) => (kind::DOES_NOT_COMPILE, Some(reason)),
         Failure::Memory => (kind::MEMORY, None),
         Failure::CallTooLarge => (kind::CALL_TOO_LARGE, None),
         Failure::ReplyTooLarge => (kind::REPLY_TOO_LARGE, None),
         _ => process::exit(1),
     };
     let mut frame = Writer::new(kind);
-    if let Some(why) = why {
-        frame.bytes(why.as_bytes());
+    if let Some(reason) = reason {
+        frame.bytes(reason.as_bytes());
     }
     frame
 }
 
 /// Notifies the parent and exits, so a script cannot catch the failure.
 fn fail(failure: &Failure) -> ! {
-    send(frame_of(failure));
+    send(failure_frame(failure));
     process::exit(1)
 }
 
-/// Writes a frame, usually with one system call. The buffer of `Stdout` would split it into lines.
+/// Writes a frame, usually with one system call. Bypasses `Stdout`, whose line buffering would
+/// split the frame.
 fn send(frame: Writer) {
     let frame = frame.finish();
     let mut rest = &frame[..];
@@ -147,7 +153,7 @@ fn send(frame: Writer) {
     }
 }
 
-/// Reads a frame. Ends the process if the parent has closed the pipe.
+/// Reads a frame. Exits the process if the parent has closed the pipe.
 fn receive() -> Reader {
     let read = |buffer: &mut [u8]| {
         if io::stdin().read_exact(buffer).is_err() {

@@ -1,8 +1,8 @@
 -- Returns the function that runs a script.
 --
--- Scripts share one Lua state, but no script can reach a table that another one sees. It gets its
--- own globals, and its own copy of each library that it uses. `getfenv` and `setfenv` are absent,
--- because they would reach the real globals.
+-- Scripts share one Lua state, but never a reachable table: each script gets its own globals, and
+-- its own copy of every library that it uses. `getfenv` and `setfenv` are omitted, because they
+-- would expose the real globals.
 local send, sha1hex, random_seed, version, cjson = ...
 local major, minor, patch = version:match('(%d+)%.(%d+)%.(%d+)')
 
@@ -20,8 +20,8 @@ function redis.pcall(...)
     return send({...}, select('#', ...), is_resp3)
 end
 
--- A command that fails raises its reply, which is a table. So a script can catch it, and what it
--- does not catch becomes its own reply.
+-- A failed command raises its error reply as a table. The script can catch it; otherwise it becomes
+-- the script's reply.
 function redis.call(...)
     local reply = send({...}, select('#', ...), is_resp3)
     if type(reply) == 'table' and reply.err then
@@ -41,13 +41,13 @@ end
 function redis.error_reply(text) return {err = text} end
 function redis.status_reply(text) return {ok = text} end
 
--- Older versions of Redis needed these. Here, a script is always stored by its effects.
+-- No-ops for compatibility with older Redis versions. Scripts always use effects replication.
 function redis.replicate_commands() return true end
 function redis.set_repl() end
 function redis.log() end
 
--- Lua's own `unpack` overflows when it counts the elements (CVE-2025-46817). Within these bounds,
--- it cannot. The comparisons also reject NaN.
+-- Lua's own `unpack` has an integer overflow in its element count (CVE-2025-46817). The bounds
+-- checks below prevent it, and also reject NaN.
 local function safe_unpack(list, first, last)
     if type(list) ~= 'table' then
         error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ')', 2)
@@ -70,7 +70,7 @@ local function is_error_reply(value)
     return type(value) == 'table' and type(rawget(value, 'err')) == 'string'
 end
 
--- Redis does not limit the memory of a script. So a script fails even if it catches this error.
+-- Redis has no script memory limit, so a script fails even if it catches an out-of-memory error.
 local is_out_of_memory = false
 local function note_memory(is_done, ...)
     is_out_of_memory = is_out_of_memory or (not is_done and (...) == 'not enough memory')
@@ -93,7 +93,7 @@ local function caught(is_done, ...)
 end
 local function text_pcall(...) return caught(pcall(...)) end
 
--- All strings share one metatable, which leads to the real library.
+-- All strings share one metatable, which would expose the real `string` library.
 getmetatable('').__metatable = false
 string.dump, string.gfind = nil, nil
 
@@ -107,7 +107,7 @@ local shared = {
     type = type, unpack = safe_unpack, xpcall = noting_xpcall, _VERSION = _VERSION,
 }
 
--- Fills the globals of a script as it uses them. As in Redis, a misspelt variable is an error.
+-- Populates a script's globals lazily. As in Redis, a misspelt variable is an error.
 local on_demand = {__metatable = false}
 function on_demand.__index(globals, name)
     local value, library = shared[name], libraries[name]
@@ -142,14 +142,14 @@ return function(script, digest, keys, arguments)
     setmetatable(environment, {__index = globals, __newindex = reject_global})
     local is_done, result = pcall(setfenv(script, environment))
     note_memory(is_done, result)
-    -- The compiled script stays, and must not keep the arguments alive.
+    -- The compiled script is cached, and must not keep the arguments alive.
     setfenv(script, no_globals)
     if is_out_of_memory then
         return nil, false, true
     elseif is_done or is_error_reply(result) then
         return result, is_resp3, false
     elseif type(result) ~= 'string' and type(result) ~= 'number' then
-        -- Errors of functions in Rust are userdata.
+        -- Errors raised by Rust functions are userdata.
         result = type(result) == 'userdata' and tostring(result):match('[^\n]*') or 'unknown error'
     end
     return {err = 'ERR ' .. result .. ' script: ' .. digest}, false, false

@@ -9,8 +9,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 type Credential = Option<Arc<str>>;
 type Gate = tokio::sync::Mutex<()>;
 
-/// A limited number of permits. Tokio's locks serve in the order of arrival. Each credential has a
-/// gate that lets one of its requests wait for a permit, so the credentials alternate.
+/// A semaphore that is fair between credentials. Each credential has a gate that lets only one of
+/// its requests wait for a permit. Tokio's locks are FIFO, so the credentials take turns.
 pub(super) struct FairQueue {
     free: Semaphore,
     /// Half of the permits may be used by slow scripts while others wait.
@@ -19,7 +19,7 @@ pub(super) struct FairQueue {
     waiting: AtomicUsize,
 }
 
-/// Counts a request as waiting, until it has its permit or gives up.
+/// Counts a request as waiting until it gets its permit or is cancelled.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl Drop for WaiterGuard<'_> {
@@ -38,19 +38,20 @@ impl FairQueue {
         }
     }
 
-    /// Whether a request waits for a permit.
-    pub(super) fn is_awaited(&self) -> bool {
+    /// Whether any request is waiting for a permit.
+    pub(super) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// The right of a slow script to run until its deadline, if few others have it.
-    pub(super) fn allow_slow(&self) -> Option<SemaphorePermit<'_>> {
+    /// Tries to acquire a permit that lets a slow script run until its deadline without being
+    /// preempted.
+    pub(super) fn try_acquire_slow_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.slow.try_acquire().ok()
     }
 
-    /// Waits for the right to use a child.
-    pub(super) async fn next(&self, credential: &Credential) -> SemaphorePermit<'_> {
-        if !self.is_awaited()
+    /// Waits for a permit to use a child process.
+    pub(super) async fn acquire(&self, credential: &Credential) -> SemaphorePermit<'_> {
+        if !self.has_waiters()
             && let Ok(permit) = self.free.try_acquire()
         {
             return permit;

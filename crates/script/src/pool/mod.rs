@@ -3,10 +3,9 @@
 mod fair_queue;
 mod process;
 
-use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_redis::Reply;
@@ -14,46 +13,10 @@ use tokio::sync::SemaphorePermit;
 
 use self::fair_queue::FairQueue;
 use self::process::{Call, Process};
-use crate::{Failure, Script};
+use crate::{Failure, Script, Settings};
 
-/// The limits of a [`Pool`].
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The program of a child. It must call [`run_if_child`](crate::run_if_child). The default is
-    /// `/proc/self/exe`, which stays the same program if a package replaces the file.
-    pub program: PathBuf,
-    /// The maximum number of children, and so of scripts that run at the same time.
-    pub children_max: usize,
-    /// How long a script may take, with its calls. Waiting for a child does not count.
-    pub time_max: Duration,
-    /// A child ends after it was idle for this time, or for twice as long at the latest.
-    pub idle_max: Duration,
-    /// The maximum memory of Lua in a child, in bytes.
-    pub memory_bytes_max: usize,
-    /// The maximum size of a script's text, of its keys and arguments, and of each of its commands,
-    /// in bytes.
-    pub call_bytes_max: usize,
-    /// The maximum size of what a script returns, in bytes.
-    pub reply_bytes_max: usize,
-}
-
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            program: PathBuf::from("/proc/self/exe"),
-            children_max: 8,
-            time_max: Duration::from_secs(1),
-            idle_max: Duration::from_secs(60),
-            // These hold several values of the largest size, 8 MiB.
-            memory_bytes_max: 64 << 20,
-            call_bytes_max: 32 << 20,
-            reply_bytes_max: 32 << 20,
-        }
-    }
-}
-
-/// Whose scripts a child runs. A script that takes over its child sees only later scripts of the
-/// same owner.
+/// The unit of isolation: a child runs the scripts of only one owner. A script that compromises its
+/// child can see only later scripts of the same owner.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Owner {
     /// The name of the client's credential. `None` if the frontend needs none.
@@ -62,8 +25,8 @@ pub struct Owner {
     pub bucket: Arc<str>,
 }
 
-/// Starts children when scripts need them, and keeps them for the next scripts. All children end
-/// when the pool is dropped.
+/// Starts child processes on demand, and reuses them for later scripts. Dropping the pool kills all
+/// children.
 pub struct Pool {
     settings: Settings,
     queue: FairQueue,
@@ -72,9 +35,10 @@ pub struct Pool {
 
 #[derive(Default)]
 struct PoolState {
-    /// The child that has been idle for the longest time is the first.
+    /// The idle children, longest idle first.
     idle: Mutex<Vec<IdleWorker>>,
-    /// Each child holds a clone from before it starts until it is signalled to exit.
+    /// The reference count is the number of children, plus one. Each child holds a clone from
+    /// before it starts until it is signalled to exit.
     census: Arc<()>,
 }
 
@@ -92,7 +56,7 @@ impl PoolState {
 }
 
 impl Pool {
-    /// A pool without children.
+    /// Creates an empty pool.
     #[must_use]
     pub fn new(settings: Settings) -> Pool {
         Pool {
@@ -108,8 +72,8 @@ impl Pool {
         Arc::strong_count(&self.children.census) - 1
     }
 
-    /// Waits for a permit, and takes a child. The credentials that wait are served round-robin. The
-    /// future can be dropped at any time.
+    /// Waits for a permit, and acquires a child process. Waiting credentials are served
+    /// round-robin. This method is cancel safe.
     ///
     /// # Errors
     /// [`Failure::CannotConfine`] if no child can be started.
@@ -119,17 +83,17 @@ impl Pool {
             owner: owner.clone(),
             held: None,
         };
-        runner.held = Some(runner.take().await?);
+        runner.held = Some(runner.take_or_acquire_lease().await?);
         Ok(runner)
     }
 
-    /// An idle child of this owner, or a new one. The caller has a permit.
-    async fn process(&self, owner: &Owner) -> Result<Box<Process>, Failure> {
-        let counted = {
+    /// Returns an idle child of this owner, or starts a new one. The caller must hold a permit.
+    async fn reuse_or_start_child(&self, owner: &Owner) -> Result<Box<Process>, Failure> {
+        let census = {
             let mut idle = self.children.idle();
-            while let Some(place) = idle.iter().rposition(|idle| idle.owner == *owner) {
-                let process = idle.remove(place).process;
-                if process.is_waiting() {
+            while let Some(index) = idle.iter().rposition(|idle| idle.owner == *owner) {
+                let process = idle.remove(index).process;
+                if process.is_ready() {
                     return Ok(process);
                 }
             }
@@ -138,21 +102,22 @@ impl Pool {
             }
             Arc::clone(&self.children.census)
         };
-        let (children, idle_max) = (Arc::downgrade(&self.children), self.settings.idle_max);
-        let end_idle = move || {
+        let children = Arc::downgrade(&self.children);
+        let idle_max = self.settings.idle_max;
+        let reap_idle = move || {
             if let Some(children) = children.upgrade() {
                 children
                     .idle()
                     .retain(|idle| idle.since.elapsed() < idle_max);
             }
         };
-        // Starts are rare, and their future is large.
-        Box::pin(Process::start(&self.settings, counted, end_idle)).await
+        // Boxed because the future is large and rarely needed.
+        Box::pin(Process::start(&self.settings, census, reap_idle)).await
     }
 }
 
-/// Responds to each `redis.call` and `redis.pcall` of a script. A function from arguments to a
-/// reply is a host, too.
+/// Executes each `redis.call` and `redis.pcall` of a script. Also implemented for closures from
+/// arguments to a reply.
 pub trait Host: Send {
     /// Receives at least one argument, and must validate the arguments as client input. The call
     /// counts towards the script's time limit.
@@ -165,9 +130,9 @@ impl<F: FnMut(Vec<Bytes>) -> Reply + Send> Host for F {
     }
 }
 
-/// Runs the scripts of one owner, one after the other. It holds a child until it is dropped, so
-/// drop it after some milliseconds. If a failure ends the child, the next script waits for a
-/// permit.
+/// Runs one owner's scripts sequentially. A runner occupies a child process until it is dropped, so
+/// keep it for only a few milliseconds. If a failure kills the child, the next script waits for a
+/// new permit.
 pub struct Runner<'a> {
     pool: &'a Pool,
     owner: Owner,
@@ -184,15 +149,16 @@ impl<'a> Runner<'a> {
     /// Compiles a script without running it.
     ///
     /// # Errors
-    /// [`Failure::DoesNotCompile`], or a limit.
+    /// [`Failure::DoesNotCompile`], or an exceeded limit.
     pub async fn compile(&mut self, script: &Script) -> Result<(), Failure> {
         self.request(script, None).await.map(drop)
     }
 
     /// Runs a script with fresh globals. Dropping the future kills the child.
     ///
-    /// An error of the script is `Ok(Reply::Error(_))`. As in Redis, its earlier writes stay. The
-    /// script chooses the code of this error, so the caller must not act on it.
+    /// An error raised by the script is returned as `Ok(Reply::Error(_))`. As in Redis, the
+    /// script's earlier writes are kept. The script controls the error code, so the caller must not
+    /// act on it.
     ///
     /// # Errors
     /// If the script does not compile, reaches a limit or crashes its child. The caller must
@@ -222,21 +188,21 @@ impl<'a> Runner<'a> {
         let Pool {
             settings, queue, ..
         } = self.pool;
-        // The child belongs to this future until it has responded.
-        let mut held = self.take().await?;
+        // This future owns the child until it responds, so cancellation kills the child.
+        let mut held = self.take_or_acquire_lease().await?;
         let result = held.process.request(script, call, settings, queue).await;
-        if held.process.is_waiting() {
+        if held.process.is_ready() {
             self.held = Some(held);
         }
         result
     }
 
-    async fn take(&mut self) -> Result<WorkerLease<'a>, Failure> {
+    async fn take_or_acquire_lease(&mut self) -> Result<WorkerLease<'a>, Failure> {
         if let Some(held) = self.held.take() {
             return Ok(held);
         }
-        let permit = self.pool.queue.next(&self.owner.credential).await;
-        let process = self.pool.process(&self.owner).await?;
+        let permit = self.pool.queue.acquire(&self.owner.credential).await;
+        let process = self.pool.reuse_or_start_child(&self.owner).await?;
         Ok(WorkerLease { process, permit })
     }
 }

@@ -24,14 +24,15 @@ use crate::{Failure, Script, Settings, child, system};
 
 /// How long a child may take to start. It takes milliseconds, unless the machine is overloaded.
 const START_MAX: Duration = Duration::from_secs(10);
-/// How often the parent looks at a script that has not ended.
+/// How often the parent checks the deadline and CPU time of a running script.
 const TICK: Duration = Duration::from_millis(10);
-/// A script is slow once it has used so much CPU time after its first tick. The time of day would
-/// also count the work of other processes.
+/// A script counts as slow once it has used this much CPU time after its first tick. Wall-clock
+/// time would also include the work of other processes.
 const SLOW: Duration = Duration::from_millis(10);
-/// How many compiled scripts a child keeps, and the size of their texts in bytes.
-const KEPT_MAX: usize = 256;
-const KEPT_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of compiled scripts that a child caches, and their total source size in
+/// bytes.
+const CACHED_MAX: usize = 256;
+const CACHED_BYTES_MAX: usize = 1 << 20;
 /// A frame up to this size takes one system call to read.
 const FIRST_READ_BYTES: usize = 4096;
 
@@ -42,38 +43,39 @@ pub(super) struct Call<'a> {
     pub(super) host: &'a mut dyn super::Host,
 }
 
-/// A child. Dropping this kills it.
+/// A child process, which is killed on drop.
 pub(super) struct Process {
     id: u32,
     link: ChildConnection,
-    /// It runs on between scripts, because setting a timer can cost a system call.
+    /// Keeps running between scripts, because setting a timer can cost a system call.
     tick: Pin<Box<Sleep>>,
     _alive: mpsc::Sender<()>,
     _counted: Arc<()>,
 }
 
-/// The pipes to a child, and what the parent knows of its state.
+/// The pipes to a child, and the parent's view of its state.
 struct ChildConnection {
     input: pipe::Sender,
     output: pipe::Receiver,
     buffer: Vec<u8>,
-    /// False from a request until the child's last response to it.
+    /// False while a request is in flight.
     is_between_requests: bool,
-    /// The numbers of the compiled scripts by their digests, and the size of their texts.
-    kept: HashMap<String, usize>,
-    kept_bytes: usize,
+    /// Maps the digest of each script that the child has compiled to its script number.
+    cached: HashMap<String, usize>,
+    cached_bytes: usize,
 }
 
 type Started = io::Result<(u32, ChildStdin, ChildStdout)>;
 
-/// Starts a child, and kills it once `alive` is closed. Each child has a thread for this. Starting
-/// and reaping block, and Linux kills the child when the *thread* that has started it ends.
-fn keep(
+/// Spawns a child, and kills it once `alive` is closed. This runs on a dedicated thread per child,
+/// because spawning and reaping block, and because Linux kills the child when the *thread* that
+/// spawned it exits.
+fn supervise_child(
     mut command: Command,
     started: oneshot::Sender<Started>,
     alive: &mpsc::Receiver<()>,
     period: Duration,
-    end_idle: impl Fn(),
+    reap_idle: impl Fn(),
 ) -> Option<ExitStatus> {
     let mut child = match command.spawn() {
         Ok(child) => child,
@@ -86,44 +88,55 @@ fn keep(
         let _ = started.send(Ok((child.id(), input, output)));
     }
     while alive.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
-        end_idle();
+        reap_idle();
     }
     let _ = child.kill();
     child.wait().ok()
 }
 
 impl Process {
-    /// Starts a child, and waits until it is confined. `end_idle` is called now and then.
+    /// Starts a child, and waits until it is sandboxed. `reap_idle` is called periodically.
     pub(super) async fn start(
         settings: &Settings,
         counted: Arc<()>,
-        end_idle: impl Fn() + Send + 'static,
+        reap_idle: impl Fn() + Send + 'static,
     ) -> Result<Box<Process>, Failure> {
-        system::check().map_err(Failure::CannotConfine)?;
-        let cannot = |error: io::Error| {
+        system::check_supported().map_err(Failure::CannotConfine)?;
+        let start_error = |error: io::Error| {
             Failure::CannotConfine(format!("{}: {error}", settings.program.display()))
         };
         let mut command = child::command(settings);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        // With its own group, a child outlives Ctrl-C while the node finishes its requests.
+        // In its own process group, the child survives Ctrl-C while the node drains its requests.
         command.stderr(Stdio::null()).process_group(0);
-        let (tell_started, started) = oneshot::channel();
-        let (tell_ended, ended) = oneshot::channel();
+        let (started_sender, started) = oneshot::channel();
+        let (exit_sender, exit_status) = oneshot::channel();
         let (alive, is_alive) = mpsc::channel();
         let period = settings.idle_max;
-        let keeper =
-            move || tell_ended.send(keep(command, tell_started, &is_alive, period, end_idle));
-        let thread = thread::Builder::new().name("script-keeper".to_owned());
-        thread.spawn(keeper).map_err(cannot)?;
-        let started = started.await.map_err(io::Error::other).map_err(cannot)?;
-        let (id, input, output) = started.map_err(cannot)?;
+        thread::Builder::new()
+            .name("script-keeper".to_owned())
+            .spawn(move || {
+                exit_sender.send(supervise_child(
+                    command,
+                    started_sender,
+                    &is_alive,
+                    period,
+                    reap_idle,
+                ))
+            })
+            .map_err(start_error)?;
+        let started = started
+            .await
+            .map_err(io::Error::other)
+            .map_err(start_error)?;
+        let (id, input, output) = started.map_err(start_error)?;
         let link = ChildConnection {
-            input: pipe::Sender::from_owned_fd(input.into()).map_err(cannot)?,
-            output: pipe::Receiver::from_owned_fd(output.into()).map_err(cannot)?,
+            input: pipe::Sender::from_owned_fd(input.into()).map_err(start_error)?,
+            output: pipe::Receiver::from_owned_fd(output.into()).map_err(start_error)?,
             buffer: vec![0; FIRST_READ_BYTES],
             is_between_requests: true,
-            kept: HashMap::new(),
-            kept_bytes: 0,
+            cached: HashMap::new(),
+            cached_bytes: 0,
         };
         let mut process = Box::new(Process {
             id,
@@ -132,30 +145,34 @@ impl Process {
             _alive: alive,
             _counted: counted,
         });
-        let why = match timeout(START_MAX, process.link.receive(settings)).await {
+        let reason = match timeout(START_MAX, process.link.receive(settings)).await {
             Ok(Ok(ChildMessage::Ready)) => return Ok(process),
-            Ok(Err(Failure::CannotConfine(why))) => why,
+            Ok(Err(Failure::CannotConfine(reason))) => reason,
             Err(_) => format!("worker did not start within {} s", START_MAX.as_secs()),
             Ok(_) => {
                 drop(process);
-                why_ended(ended.await.ok().flatten())
+                describe_startup_exit(exit_status.await.ok().flatten())
             }
         };
-        Err(Failure::CannotConfine(why))
+        Err(Failure::CannotConfine(reason))
     }
 
     pub(super) fn id(&self) -> u32 {
         self.id
     }
 
-    /// Whether the child can take a request. It cannot if it has not responded to the last one, has
-    /// ended, or has sent an unexpected frame.
-    pub(super) fn is_waiting(&self) -> bool {
-        let is_silent = |error: io::Error| error.kind() == ErrorKind::WouldBlock;
-        self.link.is_between_requests && self.link.output.try_read(&mut [0]).is_err_and(is_silent)
+    /// Whether the child can accept a request: it has responded to the last one, is still alive,
+    /// and has sent nothing since.
+    pub(super) fn is_ready(&self) -> bool {
+        self.link.is_between_requests
+            && self
+                .link
+                .output
+                .try_read(&mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
-    /// Compiles a script if the child does not have it, and runs it if there is a `call`.
+    /// Compiles the script unless the child has cached it, and runs it if `call` is given.
     pub(super) async fn request(
         &mut self,
         script: &Script,
@@ -165,7 +182,8 @@ impl Process {
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + settings.time_max;
         let mut pending = pin!(self.link.request(script, call, settings, deadline));
-        let (mut cpu_at_first_tick, mut may_be_slow) = (None, None);
+        let mut cpu_at_first_tick = None;
+        let mut slow_permit = None;
         loop {
             tokio::select! {
                 biased;
@@ -177,12 +195,12 @@ impl Process {
                 return Err(Failure::Timeout(settings.time_max));
             }
             self.tick.as_mut().reset(deadline.min(now + TICK));
-            if may_be_slow.is_none()
+            if slow_permit.is_none()
                 && let Some(cpu) = system::cpu_time(self.id)
                 && cpu > *cpu_at_first_tick.get_or_insert(cpu) + SLOW
             {
-                may_be_slow = queue.allow_slow();
-                if may_be_slow.is_none() && queue.is_awaited() {
+                slow_permit = queue.try_acquire_slow_permit();
+                if slow_permit.is_none() && queue.has_waiters() {
                     return Err(Failure::Preempted);
                 }
             }
@@ -190,7 +208,7 @@ impl Process {
     }
 }
 
-fn why_ended(status: Option<ExitStatus>) -> String {
+fn describe_startup_exit(status: Option<ExitStatus>) -> String {
     match status {
         Some(status) if status.signal() == Some(Signal::SYS.as_raw()) => {
             "worker killed by a syscall filter; under systemd, add `seccomp` to \
@@ -210,16 +228,16 @@ impl ChildConnection {
         settings: &Settings,
         deadline: Instant,
     ) -> Result<Reply, Failure> {
-        let number = match self.kept.get(script.digest()) {
+        let number = match self.cached.get(script.digest()) {
             Some(number) => *number,
             None => self.load(script, settings).await?,
         };
         let Some(call) = call else {
             return Ok(Reply::Nil);
         };
-        let strings = || call.keys.iter().chain(call.arguments);
+        let strings = call.keys.iter().chain(call.arguments);
         if call.keys.len() + call.arguments.len() > ELEMENTS_MAX
-            || strings().map(Bytes::len).sum::<usize>() > settings.call_bytes_max
+            || strings.map(Bytes::len).sum::<usize>() > settings.call_bytes_max
         {
             return Err(Failure::CallTooLarge);
         }
@@ -234,7 +252,8 @@ impl ChildConnection {
                     self.is_between_requests = true;
                     return Ok(reply);
                 }
-                // A child that always has its next call ready would never let the timer run.
+                // Check the deadline here too: a child that always has its next call ready would
+                // starve the timer.
                 ChildMessage::Call(_) if Instant::now() >= deadline => {
                     return Err(Failure::Timeout(settings.time_max));
                 }
@@ -247,16 +266,17 @@ impl ChildConnection {
         }
     }
 
-    /// Lets the child compile a script. Returns its number there.
+    /// Sends a script to the child to compile. Returns the number that the child assigns to it.
     async fn load(&mut self, script: &Script, settings: &Settings) -> Result<usize, Failure> {
         let code = script.code();
         if code.len() > settings.call_bytes_max {
             return Err(Failure::CallTooLarge);
         }
-        let is_full = self.kept.len() >= KEPT_MAX || self.kept_bytes + code.len() > KEPT_BYTES_MAX;
+        let is_full =
+            self.cached.len() >= CACHED_MAX || self.cached_bytes + code.len() > CACHED_BYTES_MAX;
         if is_full {
-            self.kept.clear();
-            self.kept_bytes = 0;
+            self.cached.clear();
+            self.cached_bytes = 0;
         }
         let mut frame = Writer::new(kind::LOAD);
         frame.byte(is_full.into());
@@ -271,9 +291,9 @@ impl ChildConnection {
         let ChildMessage::Ready = response? else {
             return Err(Failure::Crashed);
         };
-        let number = self.kept.len();
-        self.kept.insert(script.digest().to_owned(), number);
-        self.kept_bytes += code.len();
+        let number = self.cached.len();
+        self.cached.insert(script.digest().to_owned(), number);
+        self.cached_bytes += code.len();
         Ok(number)
     }
 
@@ -285,13 +305,13 @@ impl ChildConnection {
 
     /// Reads a frame. Its length is checked before its memory is allocated.
     async fn receive(&mut self, settings: &Settings) -> Result<ChildMessage, Failure> {
-        let has_read = |read: io::Result<usize>| match read {
+        let check_read = |read: io::Result<usize>| match read {
             Ok(0) | Err(_) => Err(Failure::Crashed),
             Ok(read) => Ok(read),
         };
         let mut filled = 0;
         while filled <= HEADER {
-            filled += has_read(self.output.read(&mut self.buffer[filled..]).await)?;
+            filled += check_read(self.output.read(&mut self.buffer[filled..]).await)?;
         }
         let (header, start) = self.buffer[..filled]
             .split_first_chunk()
@@ -309,7 +329,7 @@ impl ChildConnection {
         frame.put_slice(start);
         while frame.len() < len {
             let missing = len - frame.len();
-            has_read(self.output.read_buf(&mut (&mut frame).limit(missing)).await)?;
+            check_read(self.output.read_buf(&mut (&mut frame).limit(missing)).await)?;
         }
         ChildMessage::decode(Bytes::from(frame))
     }

@@ -14,107 +14,116 @@ use seccompiler::{
     SeccompFilter, SeccompRule, TargetArch,
 };
 
-/// How much nicer than its parent a child is. Beside a busy child, the node gets three quarters of
-/// a processor. With much more, a busy node would keep short scripts waiting until their deadline.
+/// A child's nice value, relative to its parent. When competing with a busy child, the node gets
+/// three quarters of a CPU. With a much higher value, a busy node would starve short scripts until
+/// their deadline.
 const NICENESS: i32 = 5;
-/// The size of a child's stack, in bytes. Lua's patterns recurse without a limit.
+/// A child's stack size limit, in bytes. Lua's pattern matching recurses without bound.
 const STACK_BYTES_MAX: u64 = 8 << 20;
 
-/// Fails if no child can be confined on this kind of processor.
-pub(crate) fn check() -> Result<(), String> {
+/// Checks that the sandbox supports this CPU architecture.
+pub(crate) fn check_supported() -> Result<(), String> {
     architecture().map(drop)
 }
 
 fn architecture() -> Result<TargetArch, String> {
-    TargetArch::try_from(env::consts::ARCH).map_err(because("seccomp"))
+    TargetArch::try_from(env::consts::ARCH).map_err(with_context("seccomp"))
 }
 
-fn because<E: Display>(what: &str) -> impl FnOnce(E) -> String {
-    move |error| format!("{what}: {error}")
+fn with_context<E: Display>(step: &str) -> impl FnOnce(E) -> String {
+    move |error| format!("{step}: {error}")
 }
 
-/// Sets the limits that last across `exec`.
-pub(crate) fn limit(address_bytes_max: u64) -> Result<(), String> {
-    for (resource, most) in [
+/// Sets the resource limits, which persist across `exec`.
+pub(crate) fn set_resource_limits(address_bytes_max: u64) -> Result<(), String> {
+    for (resource, max) in [
         (Resource::As, address_bytes_max),
         (Resource::Stack, STACK_BYTES_MAX),
         (Resource::Core, 0),
     ] {
-        let before = rustix::process::getrlimit(resource).maximum;
-        let most = Some(most.min(before.unwrap_or(u64::MAX)));
+        let hard_limit = rustix::process::getrlimit(resource).maximum;
+        let max = Some(max.min(hard_limit.unwrap_or(u64::MAX)));
         let limit = Rlimit {
-            current: most,
-            maximum: most,
+            current: max,
+            maximum: max,
         };
-        rustix::process::setrlimit(resource, limit).map_err(because("setrlimit"))?;
+        rustix::process::setrlimit(resource, limit).map_err(with_context("setrlimit"))?;
     }
-    // These two only favour the node, so a system that forbids them can still run scripts.
+    // These two only prioritize the node, so scripts can still run if the system forbids them.
     let _ = rustix::process::nice(NICENESS);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     Ok(())
 }
 
-/// From now on, this process can only compute, read its standard input and write its standard
-/// output. It is killed when the thread that has started it ends. It must have one thread.
+/// Sandboxes this process, which must be single-threaded. Afterwards it can only compute, read
+/// standard input and write standard output. It is killed when the thread that spawned it exits.
 ///
 /// # Errors
-/// The step that has failed, and the system's reason.
+/// The step that failed, and the OS error.
 pub fn confine() -> Result<(), String> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(because("prctl"))?;
-    // A handler of core dumps ignores the limit, and would get the data of clients.
+        .map_err(with_context("prctl"))?;
+    // A core dump handler ignores `RLIMIT_CORE`, and would receive client data.
     rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
-        .map_err(because("prctl"))?;
+        .map_err(with_context("prctl"))?;
     // Otherwise `top` would show "exe".
     let _ = nix::sys::prctl::set_name(c"quorate-script");
     close_inherited_files()?;
-    let filter = filter(architecture()?).map_err(because("seccomp"))?;
-    seccompiler::apply_filter_all_threads(&filter).map_err(because("seccomp"))
+    let filter = seccomp_filter(architecture()?).map_err(with_context("seccomp"))?;
+    seccompiler::apply_filter_all_threads(&filter).map_err(with_context("seccomp"))
 }
 
-/// The node may have inherited files without `O_CLOEXEC` from the program that has started it.
+/// Closes all but the standard streams. The node may have inherited file descriptors without
+/// `O_CLOEXEC` from its own parent.
 fn close_inherited_files() -> Result<(), String> {
-    let entries = fs::read_dir("/proc/self/fd").map_err(because("/proc/self/fd"))?;
-    let files = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let files: Vec<RawFd> = files.collect();
+    let entries = fs::read_dir("/proc/self/fd").map_err(with_context("/proc/self/fd"))?;
+    let files: Vec<RawFd> = entries
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .collect();
     for file in files.into_iter().filter(|file| *file > 2) {
-        // One of them was the directory itself, which is closed already.
+        // One of these descriptors belonged to the directory listing, and is already closed.
         let _ = nix::unistd::close(file);
     }
     Ok(())
 }
 
-/// The system calls of a child. All others fail with `EPERM`. They do not kill the child, because
-/// allocators try optional ones, which differ between their versions.
-fn filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
+/// Builds the system call allowlist. Other calls fail with `EPERM` rather than killing the child,
+/// because allocators probe optional calls that vary between versions.
+fn seccomp_filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
     let argument = |index, operation, value: i32| {
         let value = value.cast_unsigned().into();
         SeccompCondition::new(index, SeccompCmpArgLen::Dword, operation, value)
     };
-    let is = |index, value| argument(index, SeccompCmpOp::Eq, value);
+    let equals = |index, value| argument(index, SeccompCmpOp::Eq, value);
     let masked = |index, mask: i32, value| {
         let mask = mask.cast_unsigned().into();
         argument(index, SeccompCmpOp::MaskedEq(mask), value)
     };
-    let only = |conditions| SeccompRule::new(conditions).map(|rule| vec![rule]);
+    let allow_if = |conditions| SeccompRule::new(conditions).map(|rule| vec![rule]);
     let not_executable = || masked(2, libc::PROT_EXEC, 0);
     let private = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     let private = masked(3, !(libc::MAP_NORESERVE | libc::MAP_FIXED), private)?;
-    let advice = [libc::MADV_DONTNEED, libc::MADV_FREE];
-    let advice = advice.map(|advice| SeccompRule::new(vec![is(2, advice)?]));
-    let itself = process::id().cast_signed();
+    let advice = [libc::MADV_DONTNEED, libc::MADV_FREE]
+        .map(|advice| SeccompRule::new(vec![equals(2, advice)?]));
+    let own_pid = process::id().cast_signed();
 
     let mut rules = BTreeMap::from([
-        (libc::SYS_read, only(vec![is(0, libc::STDIN_FILENO)?])?),
-        (libc::SYS_write, only(vec![is(0, libc::STDOUT_FILENO)?])?),
-        (libc::SYS_mmap, only(vec![not_executable()?, private])?),
-        (libc::SYS_mprotect, only(vec![not_executable()?])?),
+        (
+            libc::SYS_read,
+            allow_if(vec![equals(0, libc::STDIN_FILENO)?])?,
+        ),
+        (
+            libc::SYS_write,
+            allow_if(vec![equals(0, libc::STDOUT_FILENO)?])?,
+        ),
+        (libc::SYS_mmap, allow_if(vec![not_executable()?, private])?),
+        (libc::SYS_mprotect, allow_if(vec![not_executable()?])?),
         (
             libc::SYS_madvise,
             advice.into_iter().collect::<Result<_, _>>()?,
         ),
         // For `abort`.
-        (libc::SYS_tgkill, only(vec![is(0, itself)?])?),
+        (libc::SYS_tgkill, allow_if(vec![equals(0, own_pid)?])?),
     ]);
     let always = [
         // For allocators.
@@ -123,7 +132,7 @@ fn filter(architecture: TargetArch) -> Result<BpfProgram, BackendError> {
         libc::SYS_mremap,
         libc::SYS_clock_gettime,
         libc::SYS_getrandom,
-        // To end, also after a fault.
+        // For exiting, including after a fault.
         libc::SYS_exit_group,
         libc::SYS_getpid,
         libc::SYS_gettid,

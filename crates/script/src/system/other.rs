@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-const WHY: &str = "only supported on Linux";
+const UNSUPPORTED: &str = "only supported on Linux";
 
-pub(crate) fn check() -> Result<(), String> {
-    Err(WHY.to_owned())
+pub(crate) fn check_supported() -> Result<(), String> {
+    Err(UNSUPPORTED.to_owned())
 }
 
-pub(crate) fn limit(_address_bytes_max: u64) -> Result<(), String> {
-    check()
+pub(crate) fn set_resource_limits(_address_bytes_max: u64) -> Result<(), String> {
+    check_supported()
 }
 
 /// Always fails.
 pub fn confine() -> Result<(), String> {
-    check()
+    check_supported()
 }
 
 pub(crate) fn cpu_time(_process_id: u32) -> Option<Duration> {

@@ -22,7 +22,8 @@ fn main() {
 
 /// Prints whether each attempt has worked.
 fn escape(is_confined: bool) {
-    let (parent, limit) = (getppid().expect("a parent"), getrlimit(Resource::As));
+    let parent = getppid().expect("a parent");
+    let limit = getrlimit(Resource::As);
     if is_confined {
         internals::confine().expect("confinement");
     }

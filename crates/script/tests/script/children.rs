@@ -113,7 +113,8 @@ async fn a_child_ends_if_its_script_is_given_up() {
     let pool = Pool::new(settings());
     let mut runner = pool.runner(&owner("a")).await.unwrap();
     let child = runner.process_id().unwrap();
-    let (endless, mut response) = (script(ENDLESS), response);
+    let endless = script(ENDLESS);
+    let mut response = response;
     let running = runner.run(&endless, &[], &[], &mut response);
     assert!(
         tokio::time::timeout(Duration::from_millis(50), running)
@@ -125,8 +126,11 @@ async fn a_child_ends_if_its_script_is_given_up() {
 
 #[tokio::test]
 async fn a_busy_child_ends_with_its_parent() {
-    let mut parent = Command::new(PROGRAM);
-    let mut parent = parent.arg("parent").stdout(Stdio::piped()).spawn().unwrap();
+    let mut parent = Command::new(PROGRAM)
+        .arg("parent")
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(parent.stdout.take().unwrap()).lines();
     let child: u32 = lines.next().unwrap().unwrap().parse().unwrap();
     // Now it no longer reads its pipe, and so cannot notice that it is closed.

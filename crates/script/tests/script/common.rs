@@ -53,7 +53,8 @@ pub(crate) fn response(argv: Vec<Bytes>) -> Reply {
 
 /// Runs a script with the key `k` and the arguments `2` and `60`.
 pub(crate) async fn run(pool: &Pool, text: &str) -> Result<Reply, Failure> {
-    let (keys, arguments) = (["k".into()], ["2".into(), "60".into()]);
+    let keys = ["k".into()];
+    let arguments = ["2".into(), "60".into()];
     let mut runner = pool.runner(&owner("a")).await?;
     runner
         .run(&script(text), &keys, &arguments, &mut response)

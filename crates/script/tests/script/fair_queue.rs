@@ -18,7 +18,8 @@ fn pool(children_max: usize) -> Pool {
 
 #[tokio::test]
 async fn credentials_are_served_round_robin() {
-    let (pool, order) = (pool(1), RefCell::new(String::new()));
+    let pool = pool(1);
+    let order = RefCell::new(String::new());
     let busy = pool.runner(&owner("a")).await.unwrap();
     let requests = ["a", "a", "a", "a", "b", "b", "c"].map(async |name| {
         let _runner = pool.runner(&owner(name)).await.unwrap();
@@ -30,7 +31,8 @@ async fn credentials_are_served_round_robin() {
 
 #[tokio::test]
 async fn a_request_that_gives_up_loses_no_permit() {
-    let (pool, owner) = (pool(1), owner("a"));
+    let pool = pool(1);
+    let owner = owner("a");
     let busy = pool.runner(&owner).await.unwrap();
     let waiting = tokio::time::timeout(Duration::from_millis(1), pool.runner(&owner));
     assert!(waiting.await.is_err());

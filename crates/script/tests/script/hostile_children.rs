@@ -23,7 +23,8 @@ fn count(count: usize) -> [u8; 4] {
 /// Runs a script in a shell script that responds to the request to compile it with these commands.
 async fn run_in(commands: &str, time_max: Duration) -> Result<Reply, Failure> {
     let dir = tempfile::tempdir().unwrap();
-    let (text, program) = (dir.path().join("text"), dir.path().join("child"));
+    let text = dir.path().join("text");
+    let program = dir.path().join("child");
     let ready = format!("printf '\\1\\0\\0\\0\\{READY}'");
     let child = format!("#!/bin/sh\n{ready}\nhead -c 1 >/dev/null\n{commands}\nexec sleep 600\n");
     fs::write(&text, child).unwrap();

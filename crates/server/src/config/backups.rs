@@ -8,16 +8,16 @@ use quorate_backup::{Error, Key, Repository, RetentionPolicy, redact_location};
 use super::ConfigError;
 use super::sources::MergedSettings;
 
-/// How a node makes backups.
+/// A node's settings for scheduled backups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupConfig {
-    /// A directory or a URL.
+    /// The backup location: a directory or a URL.
     pub to: String,
-    /// The file with the key of the backups.
+    /// The path of the backup encryption key.
     pub key: PathBuf,
-    /// The time from the beginning of one backup to that of the next.
+    /// The interval between backups, measured from start to start.
     pub interval: Duration,
-    /// Which backups to keep. `None` for all.
+    /// The retention policy. `None` keeps all backups.
     pub keep: Option<RetentionPolicy>,
     /// The maximum rate at which values are read.
     pub bytes_per_second: usize,
@@ -29,19 +29,20 @@ impl BackupConfig {
         redact_location(&self.to)
     }
 
-    /// Opens the destination.
+    /// Opens the backup repository.
     ///
     /// # Errors
-    /// If the key or the directory is missing, or the URL is wrong.
+    /// Fails if the key or the directory is missing, or if the URL is invalid.
     pub(crate) fn open(&self) -> Result<Repository, Error> {
         Repository::open(&self.to, Key::load(&self.key)?)
     }
 }
 
 impl MergedSettings<'_> {
-    /// The settings of backups. They are checked even if the node makes none.
+    /// Parses the backup settings. They are validated even if backups are disabled.
     pub(super) fn backups(&self) -> Result<Option<BackupConfig>, ConfigError> {
-        let (key, keep) = (self.backup_key()?, self.backup_retention()?);
+        let key = self.backup_key()?;
+        let keep = self.backup_retention()?;
         let interval = self.backup_interval()?;
         let bytes_per_second = self.background_bytes_per_second()?;
         Ok(self.backup_location()?.map(|to| BackupConfig {

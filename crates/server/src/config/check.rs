@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_causal::ContextKey;
 use quorate_gateway::ServerTls;
-use quorate_protocol::span_text;
+use quorate_protocol::format_seconds;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{CertificateAuthority, Credentials, Identity};
 
@@ -14,8 +14,8 @@ use super::sizes::{ResourceSizes, SizingInputs};
 use super::{ConfigError, Durability, Network, NodeConfig};
 use crate::host::machine::{self, HostResources};
 
-/// A checked configuration, with the contents of all files that it names. Its `Display` output
-/// summarises the configuration for people.
+/// A validated configuration, with the contents of all files that it references. Its `Display`
+/// output is a human-readable summary.
 #[derive(Clone)]
 pub struct ValidatedConfig {
     pub(crate) config: NodeConfig,
@@ -29,21 +29,36 @@ pub struct ValidatedConfig {
     pub(crate) credentials: Credentials,
     /// The certificate for HTTPS. `None` for plain HTTP.
     pub(crate) tls: Option<Arc<ServerTls>>,
-    /// The number of nodes that the layout has on this machine.
+    /// The number of nodes that the layout places on this machine.
     pub(crate) nodes_on_machine: usize,
     pub(crate) sizes: ResourceSizes,
 }
 
-pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError> {
-    let unusable = |key: &'static str, path: &Path, reason: String| ConfigError::Unusable {
+/// Returns the error for the file at `path`, which the setting `key` refers to.
+fn unusable_file(
+    config: &NodeConfig,
+    key: &'static str,
+    path: &Path,
+    reason: String,
+) -> ConfigError {
+    ConfigError::Unusable {
         key,
         config: config.file.clone(),
         path: path.to_owned(),
         reason,
-    };
+    }
+}
+
+pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError> {
     let text = read(config, "layout", "layout file", &config.layout)?;
-    let layout: Layout = serde_json::from_str(&text)
-        .map_err(|error| unusable("layout", &config.layout, format!("invalid layout: {error}")))?;
+    let layout: Layout = serde_json::from_str(&text).map_err(|error| {
+        unusable_file(
+            config,
+            "layout",
+            &config.layout,
+            format!("invalid layout: {error}"),
+        )
+    })?;
     let own = match layout.node_by_name(&config.name) {
         Some(node) => node.clone(),
         None => read_non_member(config, &layout)?,
@@ -51,7 +66,8 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     let id = own.id;
 
     let text = read(config, "secret", "context secret", &config.secret)?;
-    let secret = parse_secret(&text).map_err(|why| unusable("secret", &config.secret, why))?;
+    let secret = parse_secret(&text)
+        .map_err(|reason| unusable_file(config, "secret", &config.secret, reason))?;
 
     let credentials = Credentials::load(&config.ca, &config.certificate, &config.key)?;
     let name = credentials.name();
@@ -63,22 +79,32 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
             config.layout.display(),
             layout.cluster()
         );
-        return Err(unusable("certificate", &config.certificate, reason));
+        return Err(unusable_file(
+            config,
+            "certificate",
+            &config.certificate,
+            reason,
+        ));
     }
     if name.identity != Identity::Node(id.0) {
         let reason = format!(
             "certificate identity mismatch: issued to {}, expected '{}' (node {})",
             name.identity, config.name, id.0
         );
-        return Err(unusable("certificate", &config.certificate, reason));
+        return Err(unusable_file(
+            config,
+            "certificate",
+            &config.certificate,
+            reason,
+        ));
     }
     if let Some(dir) = &config.ca_dir {
         check_ca_dir(config, dir, name.cluster)?;
     }
-    let nodes_on_machine = machine::nodes(&config.data_dir, &own, layout.nodes());
+    let nodes_on_machine = machine::load_node_count(&config.data_dir, &own, layout.nodes());
     let disk_bytes = machine::disk_bytes(&config.data_dir);
-    let needs = SizingInputs::of(config, nodes_on_machine, disk_bytes);
-    let sizes = ResourceSizes::choose(HostResources::read(), needs);
+    let inputs = SizingInputs::of(config, nodes_on_machine, disk_bytes);
+    let sizes = ResourceSizes::choose(HostResources::read(), inputs);
     let mut config = config.clone();
     config.frontends.set_default_memory(sizes.http);
     Ok(ValidatedConfig {
@@ -94,14 +120,9 @@ pub(super) fn check(config: &NodeConfig) -> Result<ValidatedConfig, ConfigError>
     })
 }
 
-/// Checks the CA's key, for a node that renews the certificates of all nodes.
+/// Checks that a CA node has this cluster's CA key, which it needs to renew node certificates.
 fn check_ca_dir(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), ConfigError> {
-    let unusable = |reason: String| ConfigError::Unusable {
-        key: "ca_dir",
-        config: config.file.clone(),
-        path: dir.to_owned(),
-        reason,
-    };
+    let unusable = |reason: String| unusable_file(config, "ca_dir", dir, reason);
     let authority = CertificateAuthority::load(dir).map_err(|error| unusable(error.to_string()))?;
     if authority.cluster() != cluster {
         return Err(unusable("CA belongs to a different cluster".to_owned()));
@@ -114,12 +135,6 @@ fn check_ca_dir(config: &NodeConfig, dir: &Path, cluster: u128) -> Result<(), Co
 
 /// Reads the description of a node that the layout does not contain.
 fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, ConfigError> {
-    let unusable = |key: &'static str, path: &Path, reason: String| ConfigError::Unusable {
-        key,
-        config: config.file.clone(),
-        path: path.to_owned(),
-        reason,
-    };
     let Some(path) = &config.node else {
         let names: Vec<&str> = layout.nodes().iter().map(|n| n.name.as_str()).collect();
         let names = names.join(", ");
@@ -128,17 +143,18 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
              `node` for a joining node (see `quorate enroll`)",
             config.name
         );
-        return Err(unusable("layout", &config.layout, reason));
+        return Err(unusable_file(config, "layout", &config.layout, reason));
     };
     let text = read(config, "node", "node file", path)?;
-    let own: NodeSpec = serde_json::from_str(&text)
-        .map_err(|error| unusable("node", path, format!("invalid node file: {error}")))?;
+    let own: NodeSpec = serde_json::from_str(&text).map_err(|error| {
+        unusable_file(config, "node", path, format!("invalid node file: {error}"))
+    })?;
     if own.name != config.name {
         let reason = format!(
             "node name mismatch: file is for '{}', but `name` is '{}'",
             own.name, config.name
         );
-        return Err(unusable("node", path, reason));
+        return Err(unusable_file(config, "node", path, reason));
     }
     if let Some(other) = layout.node(own.id) {
         let reason = format!(
@@ -146,7 +162,7 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
              with `quorate enroll`",
             own.name, own.id.0, other.name
         );
-        return Err(unusable("node", path, reason));
+        return Err(unusable_file(config, "node", path, reason));
     }
     Ok(own)
 }
@@ -154,11 +170,11 @@ fn read_non_member(config: &NodeConfig, layout: &Layout) -> Result<NodeSpec, Con
 fn read(
     config: &NodeConfig,
     key: &'static str,
-    what: &'static str,
+    description: &'static str,
     path: &Path,
 ) -> Result<String, ConfigError> {
     std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
-        what,
+        what: description,
         path: PathBuf::from(path),
         source,
         fix: format!(
@@ -170,7 +186,7 @@ fn read(
 
 /// Parses 32 bytes in hexadecimal. Lines that begin with `#` are comments.
 fn parse_secret(text: &str) -> Result<[u8; 32], String> {
-    let wrong = "invalid secret: expected 64 hexadecimal digits; copy the file from another node \
+    let message = "invalid secret: expected 64 hexadecimal digits; copy the file from another node \
         in this cluster";
     let mut lines = text
         .lines()
@@ -178,12 +194,12 @@ fn parse_secret(text: &str) -> Result<[u8; 32], String> {
         .filter(|l| !l.is_empty() && !l.starts_with('#'));
     let digits = match (lines.next(), lines.next()) {
         (Some(line), None) if line.len() == 64 && line.is_ascii() => line,
-        _ => return Err(wrong.to_owned()),
+        _ => return Err(message.to_owned()),
     };
     let mut secret = [0; 32];
-    for (at, byte) in secret.iter_mut().enumerate() {
-        *byte =
-            u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).map_err(|_| wrong.to_owned())?;
+    for (index, byte) in secret.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&digits[2 * index..2 * index + 2], 16)
+            .map_err(|_| message.to_owned())?;
     }
     Ok(secret)
 }
@@ -259,7 +275,7 @@ impl fmt::Display for ValidatedConfig {
             )?;
         }
         if let Some(backups) = &config.backups {
-            let every = span_text(backups.interval.as_secs());
+            let every = format_seconds(backups.interval.as_secs());
             match backups.open() {
                 Ok(_) => writeln!(
                     f,
@@ -285,7 +301,7 @@ impl fmt::Display for ValidatedConfig {
             ContextKey::new(&self.secret).id()
         )?;
         let times = quorate_trust::times(&self.credentials);
-        let until = times.until_text();
+        let until = times.format_expiry();
         let renewed = match &config.ca_dir {
             None => "",
             Some(_) => "; CA node (renews all node certificates)",
@@ -335,13 +351,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_32_bytes_and_comments() {
+    fn parses_32_hex_bytes_and_ignores_comments() {
         let digits = "0f".repeat(32);
         assert_eq!(
             parse_secret(&format!("# keep it\n{digits}\n")),
             Ok([15; 32])
         );
-        for wrong in [
+        for invalid in [
             "",
             "0f",
             &digits[1..],
@@ -349,7 +365,7 @@ mod tests {
             &"zz".repeat(32),
             &"é".repeat(32),
         ] {
-            assert!(parse_secret(wrong).is_err(), "{wrong}");
+            assert!(parse_secret(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -37,7 +37,7 @@ pub enum ConfigError {
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
         /// How to fix it.
         fix: String,
@@ -77,7 +77,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// The key.
         key: &'static str,
-        /// The meaning of the key, so that the reader knows what to write.
+        /// The key's help text.
         meaning: &'static str,
     },
     /// The value of a key is invalid.
@@ -114,7 +114,11 @@ fn suggestion(nearest: Option<&str>) -> String {
         Some(nearest) => format!("; did you mean '{nearest}'?"),
         None => format!(
             "; valid keys: {}",
-            Vec::from_iter(super::KEYS.iter().map(|key| key.name)).join(", ")
+            super::KEYS
+                .iter()
+                .map(|key| key.name)
+                .collect::<Vec<_>>()
+                .join(", ")
         ),
     }
 }

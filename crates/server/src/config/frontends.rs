@@ -10,7 +10,7 @@ use super::sources::MergedSettings;
 use super::{ConfigError, sizes};
 use crate::host::machine::HostResources;
 
-/// The distance between the port for clients and the default port for administrators.
+/// The offset of the default admin port from the client port.
 const ADMIN_PORT_OFFSET: u16 = 1000;
 
 /// How a node or a gateway serves HTTP and Redis clients.
@@ -18,10 +18,10 @@ const ADMIN_PORT_OFFSET: u16 = 1000;
 pub struct FrontendConfig {
     /// The TCP address for clients.
     pub listen: SocketAddr,
-    /// The TCP address for the routes of administrators. `None` if `listen` serves them.
+    /// The TCP address for the admin API. `None` if `listen` serves it.
     pub admin_listen: Option<SocketAddr>,
-    /// The TCP address for Redis clients, if there is one. Everything else here applies to them,
-    /// too.
+    /// The TCP address for Redis clients, if enabled. The other settings of this struct also apply
+    /// to Redis clients.
     pub redis_listen: Option<SocketAddr>,
     /// Whether the same ports are also served at `::1`, because many clients use this address for
     /// `localhost`. Only `quorate dev` sets it.
@@ -32,16 +32,17 @@ pub struct FrontendConfig {
     pub certificate: Option<PathBuf>,
     /// The private key of the certificate for HTTPS.
     pub key: Option<PathBuf>,
-    /// The limits of clients. The start sets the memory for bodies and responses.
+    /// The client limits. The memory limits for bodies and responses are filled in at startup.
     pub limits: Limits,
-    /// The configured memory for bodies, in bytes. `None` follows from the machine.
+    /// The configured memory limit for request bodies, in bytes. `None` derives it from the
+    /// machine's memory.
     body_bytes_max: Option<usize>,
-    /// The same for responses.
+    /// Like `body_bytes_max`, for buffered responses.
     response_bytes_max: Option<usize>,
 }
 
 impl FrontendConfig {
-    /// Reads the settings of a gateway without a node: the `QUORATE_…` variables in `env`, then
+    /// Reads the settings of a standalone gateway: the `QUORATE_…` variables in `env`, then
     /// `overrides`, which maps keys to values as given by flags.
     ///
     /// # Errors
@@ -51,21 +52,21 @@ impl FrontendConfig {
         env: impl IntoIterator<Item = (String, String)>,
         overrides: BTreeMap<String, String>,
     ) -> Result<Self, ConfigError> {
-        let mut config = super::sources::load_http(env, overrides)?;
-        let memory = sizes::saturated(HostResources::read().memory_bytes);
-        config.set_default_memory(sizes::http_bytes(memory / 8));
+        let mut config = super::sources::load_gateway_settings(env, overrides)?.frontends()?;
+        let memory = sizes::saturating_usize(HostResources::read().memory_bytes);
+        config.set_default_memory(sizes::default_http_memory(memory / 8));
         Ok(config)
     }
 
-    /// Gives this many bytes to bodies, and as many to responses, unless their limits are
-    /// configured.
+    /// Sets the memory limits for request bodies and for responses to `bytes` each, unless they are
+    /// configured explicitly.
     pub(crate) fn set_default_memory(&mut self, bytes: usize) {
         self.limits.body_bytes_max = self.body_bytes_max.unwrap_or(bytes);
         self.limits.response_bytes_max = self.response_bytes_max.unwrap_or(bytes);
     }
 
-    /// Reads the certificate for HTTPS, if there is one. `file` is the configuration file, for the
-    /// error.
+    /// Loads the HTTPS certificate, if one is configured. `file` is the configuration file to name
+    /// in errors.
     pub(crate) fn load_tls(&self, file: &Path) -> Result<Option<ServerTls>, ConfigError> {
         let (Some(certificate), Some(key)) = (&self.certificate, &self.key) else {
             return Ok(None);
@@ -81,13 +82,13 @@ impl FrontendConfig {
 }
 
 impl MergedSettings<'_> {
-    /// Parses all settings of HTTP.
+    /// Parses the HTTP and Redis frontend settings.
     pub(super) fn frontends(&self) -> Result<FrontendConfig, ConfigError> {
         let certificate = self.http_certificate()?;
         let key = self.http_key()?;
         if certificate.is_some() != key.is_some() {
             let setting = self.setting("http_certificate")?;
-            return Err(setting.wrong("http_certificate and http_key must be set together"));
+            return Err(setting.invalid_value("http_certificate and http_key must be set together"));
         }
         let access = AccessRules {
             requires_token: self.http_authentication()?,
@@ -97,14 +98,14 @@ impl MergedSettings<'_> {
             rejects_scripts: !self.redis_scripts()?,
         };
         let is_protected = access.requires_token && certificate.is_some();
-        let is_accepted = self.http_insecure()?;
+        let allows_insecure = self.http_insecure()?;
         let listen = self.http_listen()?;
         let admin_listen = self.admin_address(listen)?;
         let redis_listen = self.redis_listen()?;
-        if !is_protected && !is_accepted {
-            self.check_local("http_listen", listen)?;
-            self.check_local("admin_listen", admin_listen.unwrap_or(listen))?;
-            self.check_local("redis_listen", redis_listen.unwrap_or(listen))?;
+        if !is_protected && !allows_insecure {
+            self.require_loopback("http_listen", listen)?;
+            self.require_loopback("admin_listen", admin_listen.unwrap_or(listen))?;
+            self.require_loopback("redis_listen", redis_listen.unwrap_or(listen))?;
         }
         Ok(FrontendConfig {
             listen,
@@ -131,26 +132,28 @@ impl MergedSettings<'_> {
         })
     }
 
-    /// The address for administrators, if it is not the one for clients.
+    /// Returns the admin API address, or `None` if it equals the client address.
     fn admin_address(&self, listen: SocketAddr) -> Result<Option<SocketAddr>, ConfigError> {
         let admin = match self.admin_listen()? {
             Some(admin) => admin,
             None if listen.ip().is_loopback() => listen,
             None => {
-                let port = listen.port().checked_add(ADMIN_PORT_OFFSET);
-                let port = port.unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
+                let port = listen
+                    .port()
+                    .checked_add(ADMIN_PORT_OFFSET)
+                    .unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
                 SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
             }
         };
         Ok((admin != listen).then_some(admin))
     }
 
-    /// Checks that other machines cannot reach an address, because HTTP is not protected.
-    fn check_local(&self, name: &'static str, address: SocketAddr) -> Result<(), ConfigError> {
+    /// Requires a loopback address. Applies to listeners that lack authentication or TLS.
+    fn require_loopback(&self, name: &'static str, address: SocketAddr) -> Result<(), ConfigError> {
         if address.ip().is_loopback() {
             return Ok(());
         }
-        Err(self.setting(name)?.wrong(
+        Err(self.setting(name)?.invalid_value(
             "insecure HTTP on a non-loopback address; set http_authentication = \"token\", \
              http_certificate and http_key, or set http_insecure = true behind a proxy or on a \
              private network",

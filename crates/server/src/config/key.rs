@@ -1,27 +1,27 @@
 //! The metadata of one configuration key.
 
-/// A key of the configuration.
+/// A configuration key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Key {
     /// The key's name in the file. The flag has the same name with `-` for `_`.
     pub name: &'static str,
     /// The default value. `None` if the key is required.
     pub default: Option<&'static str>,
-    /// A description of the key for people.
+    /// The key's help text.
     pub meaning: &'static str,
     pub(super) scope: Scope,
     pub(super) form: ValueKind,
 }
 
-/// Which nodes have the same value for a key.
+/// Whether a key's value is shared between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Scope {
-    /// A new node takes over the value of the other nodes.
+    /// A new node inherits the value from the existing nodes.
     Shared,
-    /// The key describes a single node, for example its files. `http_insecure` is such a key,
-    /// because it permits one `http_listen`.
+    /// The value is specific to one node, such as a file path. This includes `http_insecure`,
+    /// because it approves one particular `http_listen` address.
     Own,
-    /// Like `Own`. In addition, two nodes of a machine must have different values.
+    /// Like `Own`, and the value must also differ between nodes on the same machine.
     Unique,
 }
 
@@ -40,7 +40,7 @@ impl Key {
         format!("QUORATE_{}", self.name.to_uppercase())
     }
 
-    /// Whether a gateway without a node has this key too.
+    /// Whether this key also applies to a standalone gateway.
     #[must_use]
     pub fn is_for_gateways(&self) -> bool {
         self.name.starts_with("http_")

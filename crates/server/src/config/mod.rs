@@ -1,16 +1,16 @@
 //! The configuration of a node, or of all nodes of a machine: one TOML file. An environment
 //! variable or a command-line flag can override every key.
 //!
-//! A file for several nodes has a table `[nodes.NAME]` for each of them. Keys outside of these
-//! tables are for all nodes.
+//! A file for several nodes has one `[nodes.NAME]` table per node. Top-level keys apply to all
+//! nodes.
 //!
 //! Later sources win: first the file, then the environment (`QUORATE_` and the key in capitals),
 //! then flags. Unknown keys are errors, because ignoring a mistyped `durability` would lose data.
 //! Relative paths in the file are relative to the file's directory. All other relative paths are
 //! relative to the current directory.
 //!
-//! A new setting is one row in `table.rs`. If it belongs to the frontends or to backups,
-//! `frontends.rs` or `backups.rs` also puts it into its group.
+//! To add a setting, add a row to `table.rs`. A frontend or backup setting also needs a field in
+//! `frontends.rs` or `backups.rs`.
 
 mod backups;
 mod check;
@@ -36,20 +36,20 @@ pub use error::{ConfigError, SettingSource};
 pub use frontends::FrontendConfig;
 pub use key::Key;
 pub use reserve::DiskReserve;
-pub(crate) use shared::settings_of_nodes;
+pub(crate) use shared::read_shared_settings;
 pub use table::{KEYS, NodeConfig};
 
 /// When a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
-    /// When the write is on disk.
+    /// After the write is synced to disk.
     Fsync,
-    /// When the operating system has the write. It survives a crash of the process, but not a power
+    /// After the write reaches the page cache. It survives a process crash, but not a power
     /// failure.
     Os,
 }
 
-/// The network between the nodes. It determines the timeouts between them.
+/// The network profile, which determines the timeouts between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Network {
     /// One data centre or region: round trips of a few milliseconds.
@@ -59,14 +59,16 @@ pub enum Network {
 }
 
 impl Network {
-    /// The meaning of `auto` for a node with these live layouts. The region in `own` counts only if
-    /// no layout contains the node, because a layout may have moved the node to another region.
+    /// Resolves `network = "auto"` from the live layouts. The region in `own` is used only if no
+    /// layout contains the node, because a layout may have moved the node to another region.
     pub(crate) fn auto<'a>(own: &NodeSpec, layouts: impl Iterator<Item = &'a Layout>) -> Network {
         let layouts: Vec<&Layout> = layouts.collect();
         let placed = layouts.iter().find_map(|layout| layout.node(own.id));
         let region = placed.unwrap_or(own).region.as_str();
-        let is_local = |layout: &&Layout| layout.regions().all(|other| other == region);
-        if layouts.iter().all(is_local) {
+        if layouts
+            .iter()
+            .all(|layout| layout.regions().all(|other| other == region))
+        {
             Network::Lan
         } else {
             Network::Wan
@@ -74,13 +76,13 @@ impl Network {
     }
 }
 
-/// The format of the log.
+/// The log output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LogFormat {
-    /// Text for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON document per line, for programs.
+    /// One JSON object per line.
     Json,
 }
 
@@ -116,9 +118,9 @@ impl NodeConfig {
     ///
     /// # Errors
     ///
-    /// Any [`ConfigError`]. It names the source, the key and the remedy. An unknown `QUORATE_…`
-    /// variable is an error too, unless it belongs to another command or Kubernetes sets it for a
-    /// service.
+    /// Any [`ConfigError`], which names the source, the key and the fix. An unknown `QUORATE_…`
+    /// variable is also an error, unless it belongs to another tool or is a Kubernetes service
+    /// variable.
     pub fn load_all(
         path: &Path,
         env: impl IntoIterator<Item = (String, String)>,
@@ -134,7 +136,7 @@ impl NodeConfig {
     ///
     /// # Errors
     ///
-    /// Any [`ConfigError`]. This function changes no file.
+    /// Any [`ConfigError`]. No file is modified.
     pub fn check(&self) -> Result<ValidatedConfig, ConfigError> {
         check::check(self)
     }

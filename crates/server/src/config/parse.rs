@@ -18,17 +18,17 @@ const INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
 
 type Parser<T> = fn(&Setting) -> Result<T, String>;
 
-/// `none` gives `None`.
+/// Parses an optional value. Returns `None` for the text `none`.
 pub(super) fn or_none<T>(setting: &Setting, parse: Parser<T>) -> Result<Option<T>, String> {
     (setting.text != "none").then(|| parse(setting)).transpose()
 }
 
-/// `auto` gives `None`.
+/// Parses a value that can be chosen automatically. Returns `None` for the text `auto`.
 pub(super) fn or_auto<T>(setting: &Setting, parse: Parser<T>) -> Result<Option<T>, String> {
     (setting.text != "auto").then(|| parse(setting)).transpose()
 }
 
-/// Parses a list that is separated by commas. `none` gives an empty one.
+/// Parses a comma-separated list. The text `none` is the empty list.
 pub(super) fn list<T>(setting: &Setting, parse: Parser<T>) -> Result<Vec<T>, String> {
     if setting.text == "none" {
         return Ok(Vec::new());
@@ -49,35 +49,39 @@ pub(super) fn from_str<T: FromStr<Err = String>>(setting: &Setting) -> Result<T,
     setting.text.parse()
 }
 
-/// Parses one of two words.
-fn either<T>(setting: &Setting, words: [(&str, T); 2], fix: &str) -> Result<T, String> {
+/// Parses one of two keywords, or returns `hint` as the error.
+fn parse_keyword<T>(setting: &Setting, words: [(&str, T); 2], hint: &str) -> Result<T, String> {
     let found = words.into_iter().find(|(word, _)| setting.text == *word);
-    found.map(|(_, value)| value).ok_or_else(|| fix.to_owned())
+    found.map(|(_, value)| value).ok_or_else(|| hint.to_owned())
 }
 
 pub(super) fn flag(setting: &Setting) -> Result<bool, String> {
-    let fix = "expected true or false";
-    either(setting, [("true", true), ("false", false)], fix)
+    let hint = "expected true or false";
+    parse_keyword(setting, [("true", true), ("false", false)], hint)
 }
 
 pub(super) fn requires_token(setting: &Setting) -> Result<bool, String> {
-    let fix = "expected \"token\" or \"none\"";
-    either(setting, [("token", true), ("none", false)], fix)
+    let hint = "expected \"token\" or \"none\"";
+    parse_keyword(setting, [("token", true), ("none", false)], hint)
 }
 
 pub(super) fn network(setting: &Setting) -> Result<Network, String> {
-    let fix = "expected \"auto\", \"lan\" (single region) or \"wan\" (multi-region)";
-    either(setting, [("lan", Network::Lan), ("wan", Network::Wan)], fix)
+    let hint = "expected \"auto\", \"lan\" (single region) or \"wan\" (multi-region)";
+    parse_keyword(
+        setting,
+        [("lan", Network::Lan), ("wan", Network::Wan)],
+        hint,
+    )
 }
 
 pub(super) fn durability(setting: &Setting) -> Result<Durability, String> {
-    let fix =
+    let hint =
         "expected \"fsync\" (survives power failure) or \"os\" (survives process crashes only)";
     let words = [("fsync", Durability::Fsync), ("os", Durability::Os)];
-    either(setting, words, fix)
+    parse_keyword(setting, words, hint)
 }
 
-/// A path in a file is relative to the file's directory.
+/// Parses a path. A relative path in a configuration file is resolved against the file's directory.
 pub(super) fn path(setting: &Setting) -> Result<PathBuf, String> {
     Ok(match &setting.origin {
         SettingSource::File(file) => file.parent().unwrap_or(Path::new("")).join(&setting.text),
@@ -86,11 +90,11 @@ pub(super) fn path(setting: &Setting) -> Result<PathBuf, String> {
 }
 
 pub(super) fn data_path(setting: &Setting) -> Result<PathBuf, String> {
-    path(setting).map(outside_etc)
+    path(setting).map(relocate_from_etc)
 }
 
-/// Only settings belong in `/etc`. So data that would be there is in `/var/lib` instead.
-fn outside_etc(dir: PathBuf) -> PathBuf {
+/// Maps a data directory under `/etc` to `/var/lib`, because `/etc` is for configuration only.
+fn relocate_from_etc(dir: PathBuf) -> PathBuf {
     let absolute = std::path::absolute(&dir).unwrap_or_default();
     match absolute.strip_prefix("/etc") {
         Ok(rest) => Path::new("/var/lib").join(rest),
@@ -99,8 +103,8 @@ fn outside_etc(dir: PathBuf) -> PathBuf {
 }
 
 pub(super) fn address(setting: &Setting) -> Result<SocketAddr, String> {
-    let fix = "expected an IP address and port, such as 127.0.0.1:7401, 0.0.0.0:7401 or [::]:7401";
-    setting.text.parse().map_err(|_| fix.to_owned())
+    let hint = "expected an IP address and port, such as 127.0.0.1:7401, 0.0.0.0:7401 or [::]:7401";
+    setting.text.parse().map_err(|_| hint.to_owned())
 }
 
 /// Parses the address of a node. Host names are allowed.
@@ -116,41 +120,45 @@ pub(super) fn public_address(setting: &Setting) -> Result<String, String> {
 
 /// Parses a host name without a port.
 pub(super) fn host_name(setting: &Setting) -> Result<String, String> {
-    let (host, fix) = (&setting.text, "omit the scheme and port");
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    if !host.is_empty() && host.chars().all(is_allowed) {
+    let host = &setting.text;
+    let hint = "omit the scheme and port";
+    if !host.is_empty()
+        && host
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_'))
+    {
         text(setting)
     } else {
-        Err(format!("invalid host name '{host}'; {fix}"))
+        Err(format!("invalid host name '{host}'; {hint}"))
     }
 }
 
 /// Parses the origin of a web page, exactly as browsers send it.
 pub(super) fn web_origin(setting: &Setting) -> Result<String, String> {
-    let fix = "expected a URL without a path, such as https://shop.example.org";
+    let hint = "expected a URL without a path, such as https://shop.example.org";
     let is_host = |host: &str| {
         !host.is_empty() && !host.contains(|c: char| c == '/' || c == '*' || !c.is_ascii_graphic())
     };
     match setting.text.split_once("://") {
         Some(("http" | "https", host)) if is_host(host) => text(setting),
-        _ => Err(format!("invalid origin '{}': {fix}", setting.text)),
+        _ => Err(format!("invalid origin '{}': {hint}", setting.text)),
     }
 }
 
-/// Parses the URL of an OpenTelemetry collector. Each signal has a path below it, so the result has
-/// no `/` at the end.
+/// Parses the URL of an OpenTelemetry collector. The exporter appends `/v1/traces`, so the result
+/// has no trailing `/`.
 pub(super) fn collector(setting: &Setting) -> Result<String, String> {
-    let fix = "expected an OTLP/HTTP URL, such as http://127.0.0.1:4318 (HTTPS is not supported); \
+    let hint = "expected an OTLP/HTTP URL, such as http://127.0.0.1:4318 (HTTPS is not supported); \
         for TLS, forward through a local OpenTelemetry Collector";
     let url = setting.text.parse::<ureq::http::Uri>();
     if url.is_ok_and(|url| url.scheme_str() == Some("http") && url.query().is_none()) {
         Ok(setting.text.trim_end_matches('/').to_owned())
     } else {
-        Err(fix.to_owned())
+        Err(hint.to_owned())
     }
 }
 
-/// Parses a duration. 0 gives `None`.
+/// Parses a duration. Returns `None` for zero.
 pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
     if setting.text == "0" {
         return Ok(None);
@@ -161,8 +169,7 @@ pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
     }
 }
 
-/// Parses the interval of a periodic task. It must be above 0, and short enough that the task does
-/// run.
+/// Parses the interval of a periodic task, which must be within [`INTERVAL_RANGE`].
 pub(super) fn interval(setting: &Setting) -> Result<Duration, String> {
     let interval = duration(setting)?.filter(|interval| INTERVAL_RANGE.contains(interval));
     interval.ok_or_else(|| "must be between 10ms and 1 year".to_owned())
@@ -172,10 +179,11 @@ pub(super) fn disk_reserve(setting: &Setting) -> Result<DiskReserve, String> {
     reserve::parse(&setting.text)
 }
 
-/// `all` gives `None`.
-pub(super) fn keep_rule(setting: &Setting) -> Result<Option<RetentionPolicy>, String> {
-    let rule = (setting.text != "all").then(|| from_str(setting));
-    rule.transpose()
+/// Parses a backup retention policy. Returns `None` for the text `all`.
+pub(super) fn retention_policy(setting: &Setting) -> Result<Option<RetentionPolicy>, String> {
+    (setting.text != "all")
+        .then(|| from_str(setting))
+        .transpose()
 }
 
 pub(super) fn size(setting: &Setting, min: usize, max: usize) -> Result<usize, String> {
@@ -186,10 +194,11 @@ pub(super) fn size(setting: &Setting, min: usize, max: usize) -> Result<usize, S
     }
 }
 
-/// `auto` gives `None`.
+/// Parses a size of at least `min`. Returns `None` for the text `auto`.
 pub(super) fn size_or_auto(setting: &Setting, min: usize) -> Result<Option<usize>, String> {
-    let size = (setting.text != "auto").then(|| size(setting, min, usize::MAX));
-    size.transpose()
+    (setting.text != "auto")
+        .then(|| size(setting, min, usize::MAX))
+        .transpose()
 }
 
 #[cfg(test)]
@@ -197,8 +206,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_in_etc_has_its_data_in_var_lib() {
-        let data = |dir: &str| outside_etc(dir.into());
+    fn data_directory_under_etc_maps_to_var_lib() {
+        let data = |dir: &str| relocate_from_etc(dir.into());
         assert_eq!(
             data("/etc/quorate/node-1/data"),
             Path::new("/var/lib/quorate/node-1/data")

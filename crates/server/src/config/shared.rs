@@ -1,5 +1,5 @@
-//! The settings that a new node inherits from the other nodes. Without them, it could be more
-//! open than the others, for example respond to requests without a token.
+//! The settings that a new node inherits from the existing nodes. Otherwise it could be less secure
+//! than its peers, for example by accepting requests without a token.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use super::key::Scope;
 use super::sources::{Settings, from_file};
 use super::{ConfigError, KEYS};
 
-/// Formats the shared settings among these as lines of TOML.
+/// Formats the settings with [`Scope::Shared`] as TOML lines.
 fn to_toml(settings: &Settings) -> String {
     let shared = KEYS.iter().filter(|key| key.scope == Scope::Shared);
     let lines = shared.filter_map(|key| {
@@ -21,10 +21,10 @@ fn to_toml(settings: &Settings) -> String {
     lines.collect()
 }
 
-/// Reads the shared settings from the configuration files of nodes. If the nodes differ, the first
-/// file that contains a key decides. Tokens are an exception: the new node requires them if any
-/// other node does.
-pub(crate) fn settings_of_nodes(files: &[PathBuf]) -> Result<String, ConfigError> {
+/// Reads the shared settings from node configuration files. If the files disagree, the first one
+/// that contains a key wins. The exception is token authentication, which the new node requires if
+/// any other node does.
+pub(crate) fn read_shared_settings(files: &[PathBuf]) -> Result<String, ConfigError> {
     let mut shared = Settings::new();
     for file in files {
         for (name, setting) in from_file(file)?.into_iter().flatten() {

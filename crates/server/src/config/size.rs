@@ -1,27 +1,27 @@
 //! Parses sizes with units.
 
-/// The library knows more units, but they are ambiguous: `mb` is 2^20 bytes for Redis, and 10^6 for
-/// the library.
+/// The accepted units. The `parse_size` crate supports more, but those are ambiguous: `mb` is 2^20
+/// bytes in Redis and 10^6 in `parse_size`.
 const UNITS: [&str; 11] = [
     "", "B", "kB", "KB", "MB", "GB", "TB", "KiB", "MiB", "GiB", "TiB",
 ];
 
 /// Parses `8388608`, `8 MiB`, `1.5GiB`, `1 GB`. Rounds to whole bytes.
 pub(crate) fn parse(text: &str) -> Result<usize, String> {
-    let fix = "expected a byte count or a size such as \"1.5 GiB\" (units: KiB, MiB, GiB, TiB, kB, \
-         MB, GB, TB)";
+    let hint = "expected a byte count or a size such as \"1.5 GiB\" (units: KiB, MiB, GiB, TiB, \
+         kB, MB, GB, TB)";
     let text = text.trim();
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || "._".contains(c));
-    let (number, unit) = (
-        text[..text.len() - unit.len()].replace('_', ""),
-        unit.trim(),
-    );
-    let splits_byte = matches!(unit, "" | "B") && number.contains('.');
-    let bytes = parse_size::parse_size(number + unit).ok();
-    bytes
-        .filter(|_| UNITS.contains(&unit) && !splits_byte)
+    let number = text[..text.len() - unit.len()].replace('_', "");
+    let unit = unit.trim();
+    let has_fractional_bytes = matches!(unit, "" | "B") && number.contains('.');
+    if !UNITS.contains(&unit) || has_fractional_bytes {
+        return Err(hint.to_owned());
+    }
+    parse_size::parse_size(number + unit)
+        .ok()
         .and_then(|bytes| usize::try_from(bytes).ok())
-        .ok_or_else(|| fix.to_owned())
+        .ok_or_else(|| hint.to_owned())
 }
 
 #[cfg(test)]
@@ -37,7 +37,7 @@ mod tests {
         assert_eq!(parse("1_000 KB"), Ok(1_000_000));
         assert_eq!(parse("1.5GiB"), Ok(1536 << 20));
         assert_eq!(parse("9007199254740993 B"), Ok((1 << 53) + 1));
-        for wrong in [
+        for invalid in [
             "",
             "MiB",
             "8 mib",
@@ -48,7 +48,7 @@ mod tests {
             "99999999999999999999",
             "99999999999999 GiB",
         ] {
-            assert!(parse(wrong).unwrap_err().contains("MiB"), "{wrong}");
+            assert!(parse(invalid).unwrap_err().contains("MiB"), "{invalid}");
         }
     }
 }

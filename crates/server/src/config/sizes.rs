@@ -1,5 +1,5 @@
-//! The sizes of caches, buffers, queues and files. They follow from the node's share of the
-//! machine.
+//! The sizes of caches, buffers, queues and files, derived from the node's share of the machine's
+//! resources.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use crate::host::open_files::FileDescriptorLimits;
 
 const MIB: usize = 1 << 20;
 
-/// The block cache gets a quarter of the memory beyond this size. The program and its queues need
-/// this much. Most of the rest is for the operating system, which caches the compressed files.
+/// The memory set aside for the process and its queues. The block cache gets a quarter of the
+/// remainder, and most of the rest is left to the page cache, which holds the compressed files.
 const UNCACHED_BYTES: usize = 384 * MIB;
 const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
 
@@ -20,26 +20,27 @@ const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
 const WRITE_BUFFER_BYTES_MIN: usize = 4 * MIB;
 /// After a crash, a node replays a log of this size before it is ready. That takes about 3 seconds.
 const WRITE_BUFFER_BYTES_MAX: usize = 256 * MIB;
-/// The write buffers may have this part of the disk. A flush or a compaction writes up to ten times
-/// their size before it deletes anything. That must fit into the reserve, which is a quarter of a
-/// small disk.
+/// Limits the write buffers to this fraction of the disk. A flush or compaction writes up to ten
+/// times their size before deleting anything, and that must fit into the disk reserve, which is a
+/// quarter of a small disk.
 const WRITE_BUFFER_DISK_DIVISOR: u64 = 64;
 
-/// A node may open one file for this much of its memory. An open file takes less than a tenth of
-/// it, mostly for the top levels of its index and its filter.
+/// The memory budget per open database file. A file actually uses less than a tenth of this, mostly
+/// for the top levels of its index and filter.
 const MEMORY_PER_OPEN_FILE: usize = 256 << 10;
 
 /// With larger files, only one compaction would fit into the disk reserve.
 const FILE_BYTES_MAX: usize = 128 * MIB;
-/// A usual compaction rewrites this many files: one, and those in its range in the next level.
+/// A typical compaction rewrites this many files: one input file, plus the files that overlap it in
+/// the next level.
 const FILES_PER_COMPACTION: usize = 12;
 /// With one thread, level 0 fills up while a compaction of a deeper level runs.
 const COMPACTIONS_MIN: usize = 2;
-/// One thread writes to the database, and this many keep up with it.
+/// This many compactions are enough to keep up with the database's single writer thread.
 const COMPACTIONS_MAX: usize = 4;
 
-/// A node accepts one QUIC client for this much of its memory. A hostile connection holds about a
-/// quarter of it outside the shared buffers: QUIC's state, and its minimum window and buffers.
+/// The memory budget per QUIC client connection. A malicious connection can hold about a quarter of
+/// this outside the shared buffers, in QUIC state and in its minimum window and buffers.
 const MEMORY_PER_QUIC_CONNECTION: usize = 2 * MIB;
 const QUIC_CONNECTIONS_MIN: usize = 256;
 
@@ -56,25 +57,26 @@ pub(crate) struct ResourceSizes {
     pub(crate) dot_cache: usize,
     /// The cache of decoded large collections.
     pub(crate) record_cache: usize,
-    /// The size of one file of the database.
+    /// The target size of a database file.
     pub(crate) file: usize,
-    /// The maximum number of open files of the database.
+    /// The maximum number of open database files.
     pub(crate) open_files: u32,
-    /// The maximum number of compactions at one time.
+    /// The maximum number of concurrent compactions.
     pub(crate) compactions: usize,
-    /// The default for the bodies of HTTP requests, and also for the responses.
+    /// The default memory limit for HTTP request bodies, and separately for responses.
     pub(crate) http: usize,
-    /// The values of the requests under way.
+    /// The memory limit for the values of in-flight requests.
     pub(crate) requests: usize,
-    /// The writes that wait for the disk.
+    /// The memory limit for the disk write queue.
     pub(crate) disk_backlog: usize,
-    /// The data to send on one connection.
+    /// The send queue limit per connection.
     pub(crate) send_queue: usize,
-    /// The default for the number of QUIC client connections.
+    /// The default limit on QUIC client connections.
     pub(crate) quic_connections: usize,
-    /// The large requests that QUIC clients are sending, and also their unacknowledged responses.
+    /// The memory limit for large requests being received from QUIC clients, and separately for
+    /// their unacknowledged responses.
     pub(crate) quic_buffers: usize,
-    /// The receive windows of all QUIC clients.
+    /// The total receive window of all QUIC clients.
     pub(crate) quic_windows: usize,
 }
 
@@ -107,21 +109,23 @@ impl SizingInputs {
 }
 
 impl ResourceSizes {
-    pub(super) fn choose(machine: HostResources, needs: SizingInputs) -> ResourceSizes {
-        let nodes = needs.nodes_on_machine;
-        let disk_part = |divisor: u64| saturated(needs.disk_bytes / divisor);
-        let share = saturated(machine.memory_bytes) / nodes;
-        let memory = needs.memory.unwrap_or(share);
-        let cache = memory.saturating_sub(UNCACHED_BYTES) / 4;
-        let cache = cache.clamp(BLOCK_CACHE_BYTES_MIN, needs.block_cache_max);
-        let write_buffers = (memory / 8).min(disk_part(WRITE_BUFFER_DISK_DIVISOR));
-        let write_buffers = write_buffers.clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
-        let allowed = FileDescriptorLimits::of(machine.open_files, needs.nodes_in_process).database;
+    pub(super) fn choose(machine: HostResources, inputs: SizingInputs) -> ResourceSizes {
+        let nodes = inputs.nodes_on_machine;
+        let disk_part = |divisor: u64| saturating_usize(inputs.disk_bytes / divisor);
+        let share = saturating_usize(machine.memory_bytes) / nodes;
+        let memory = inputs.memory.unwrap_or(share);
+        let cache = (memory.saturating_sub(UNCACHED_BYTES) / 4)
+            .clamp(BLOCK_CACHE_BYTES_MIN, inputs.block_cache_max);
+        let write_buffers = (memory / 8)
+            .min(disk_part(WRITE_BUFFER_DISK_DIVISOR))
+            .clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
+        let allowed =
+            FileDescriptorLimits::of(machine.open_files, inputs.nodes_in_process).database;
         let affordable = u32::try_from(memory / MEMORY_PER_OPEN_FILE).unwrap_or(u32::MAX);
         let open_files = allowed.min(affordable).max(1);
-        // A file has the size of a memtable. It is larger if a full disk would otherwise exceed the
-        // limit of open files.
-        let reserve = saturated(DiskReserve::Auto.bytes_of(needs.disk_bytes));
+        // Files are memtable-sized, or larger if a full disk would otherwise exceed the open file
+        // limit.
+        let reserve = saturating_usize(DiskReserve::Auto.bytes_for(inputs.disk_bytes));
         let file = disk_part(u64::from(open_files) * nodes as u64)
             .min(FILE_BYTES_MAX)
             .min(reserve / (COMPACTIONS_MIN * FILES_PER_COMPACTION))
@@ -134,14 +138,14 @@ impl ResourceSizes {
             machine,
             nodes_on_machine: nodes,
             memory,
-            block_cache: needs.block_cache.unwrap_or(cache),
+            block_cache: inputs.block_cache.unwrap_or(cache),
             write_buffers,
             dot_cache: memory / 16,
             record_cache: memory / 10,
             file,
             open_files,
             compactions,
-            http: http_bytes(memory / 16),
+            http: default_http_memory(memory / 16),
             requests: (memory / 16).min(quorate_node::Limits::default().requests_bytes_max),
             disk_backlog: (memory / 16).clamp(DISK_BACKLOG_BYTES_MIN, DISK_BACKLOG_BYTES_MAX),
             send_queue: (memory / 16).max(32 * MIB),
@@ -152,16 +156,17 @@ impl ResourceSizes {
     }
 }
 
-/// The default for the bodies of HTTP requests and for the responses, if each may have this much.
-pub(super) fn http_bytes(available: usize) -> usize {
+/// Returns the default memory limit for HTTP request bodies or responses, given the memory
+/// available to each.
+pub(super) fn default_http_memory(available: usize) -> usize {
     available.min(quorate_gateway::Limits::default().body_bytes_max)
 }
 
-pub(super) fn saturated(bytes: u64) -> usize {
+pub(super) fn saturating_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// The lines of `--check-config`.
+/// Formats the sizes for the output of `--check-config`.
 impl fmt::Display for ResourceSizes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
@@ -194,7 +199,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn needs(nodes: usize, disk_bytes: u64) -> SizingInputs {
+    fn inputs(nodes: usize, disk_bytes: u64) -> SizingInputs {
         SizingInputs {
             nodes_on_machine: nodes,
             nodes_in_process: nodes,
@@ -205,20 +210,20 @@ mod tests {
         }
     }
 
-    fn choose(memory_bytes: u64, cores: usize, needs: SizingInputs) -> ResourceSizes {
+    fn choose(memory_bytes: u64, cores: usize, inputs: SizingInputs) -> ResourceSizes {
         let machine = HostResources {
             memory_bytes,
             cores,
             open_files: 1 << 20,
         };
-        ResourceSizes::choose(machine, needs)
+        ResourceSizes::choose(machine, inputs)
     }
 
-    /// The table in `docs/reference/configuration.md`.
+    /// Matches the table in `docs/reference/configuration.md`.
     #[test]
     fn sizes_grow_with_the_machine() {
         let row = |memory, cores, disk| {
-            let sizes = choose(memory, cores, needs(1, disk));
+            let sizes = choose(memory, cores, inputs(1, disk));
             let bytes = [
                 sizes.block_cache,
                 sizes.write_buffers,
@@ -239,7 +244,7 @@ mod tests {
     fn caches_and_queues_leave_an_eighth_of_the_memory() {
         for nodes in [1, 2, 8] {
             for share in [GIB / 2, GIB, 2 * GIB, 64 * GIB] {
-                let s = choose(share * nodes as u64, 8, needs(nodes, 1000 * GIB));
+                let s = choose(share * nodes as u64, 8, inputs(nodes, 1000 * GIB));
                 let queues = 2 * s.http + s.requests + s.disk_backlog + 2 * s.send_queue;
                 let caches = s.block_cache + s.dot_cache + s.record_cache;
                 let all = (caches + s.write_buffers + queues) as u64;
@@ -252,16 +257,16 @@ mod tests {
     fn compactions_fit_into_the_disk_reserve() {
         for disk in [GIB / 4, 4 * GIB, 16 * GIB, 100 * GIB, 10_000 * GIB] {
             for memory in [GIB / 2, 64 * GIB] {
-                let s = choose(memory, 64, needs(1, disk));
+                let s = choose(memory, 64, inputs(1, disk));
                 let written = (s.compactions * FILES_PER_COMPACTION * s.file) as u64;
-                assert!(written <= DiskReserve::Auto.bytes_of(disk), "{s:?}");
+                assert!(written <= DiskReserve::Auto.bytes_for(disk), "{s:?}");
             }
         }
     }
 
     #[test]
-    fn files_grow_if_too_few_may_be_open() {
-        let sizes = choose(2 * GIB, 1, needs(1, 1000 * GIB));
+    fn file_size_grows_to_respect_the_open_file_limit() {
+        let sizes = choose(2 * GIB, 1, inputs(1, 1000 * GIB));
         assert_eq!((sizes.open_files, sizes.file), (8192, 125 * MIB));
     }
 }

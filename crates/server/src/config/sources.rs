@@ -1,20 +1,20 @@
-//! Collects the text of each setting from the file, the variables and the flags.
+//! Collects the raw text of each setting from the configuration file, the environment and flags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use super::key::{Key, Scope, ValueKind};
-use super::{ConfigError, FrontendConfig, KEYS, NodeConfig, SettingSource};
+use super::{ConfigError, KEYS, NodeConfig, SettingSource};
 
-/// Where a gateway without a node listens by default. The ports of `quorate dev` are different.
+/// The default address of a standalone gateway. It does not clash with the ports of `quorate dev`.
 const GATEWAY_LISTEN: &str = "127.0.0.1:8000";
 
 /// The prefix of this project's environment variables.
 const PREFIX: &str = "QUORATE_";
 
-/// The variable for the interval of periodic background work in tests, which cannot wait for hours.
-/// It has no key.
+/// Overrides the interval of periodic background work, because tests cannot wait for hours. This
+/// variable has no corresponding configuration key.
 const TEST_INTERVAL: &str = "QUORATE_TEST_INTERVAL";
 
 /// Variables of the CLI, scripts and tests, without [`PREFIX`]. A server may inherit them from the
@@ -53,7 +53,7 @@ impl Setting {
         }
     }
 
-    pub(super) fn wrong(&self, reason: impl Into<String>) -> ConfigError {
+    pub(super) fn invalid_value(&self, reason: impl Into<String>) -> ConfigError {
         // An invalid URL may still contain `user:password@`.
         let value = match self.text.rsplit_once('@') {
             Some((user, host)) if user.contains(':') => format!("***@{host}"),
@@ -99,35 +99,34 @@ fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigErr
     let interval = humantime::parse_duration(text);
     interval
         .map(Some)
-        .map_err(|_| setting.wrong("expected a duration, such as 2s"))
+        .map_err(|_| setting.invalid_value("expected a duration, such as 2s"))
 }
 
-/// Checks that the nodes of a machine do not share a setting of which each node needs its own.
+/// Checks that each [`Scope::Unique`] setting differs between the nodes of a machine.
 fn check_unique_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
     for key in KEYS.iter().filter(|key| key.scope == Scope::Unique) {
         let mut seen = BTreeSet::new();
         let given = nodes.iter().filter_map(|settings| settings.get(key.name));
         for setting in given.filter(|setting| setting.text != "none") {
             if !seen.insert(&setting.text) {
-                return Err(
-                    setting.wrong("must be unique per node; set it in each [nodes.NAME] table")
-                );
+                return Err(setting
+                    .invalid_value("must be unique per node; set it in each [nodes.NAME] table"));
             }
         }
     }
     Ok(())
 }
 
-/// Loads the settings of HTTP alone, for a gateway without a node. It has no file.
-pub(super) fn load_http(
+/// Collects the settings of a standalone gateway, which has no configuration file.
+pub(super) fn load_gateway_settings(
     env: impl IntoIterator<Item = (String, String)>,
     overrides: BTreeMap<String, String>,
-) -> Result<FrontendConfig, ConfigError> {
+) -> Result<MergedSettings<'static>, ConfigError> {
     let listen = Setting::new("http_listen", GATEWAY_LISTEN, &SettingSource::Flag);
     let mut settings = BTreeMap::from([("http_listen", listen)]);
     override_settings(&mut settings, env, overrides)?;
     let path = Path::new("");
-    MergedSettings { path, settings }.frontends()
+    Ok(MergedSettings { path, settings })
 }
 
 /// Adds the settings from the environment, and then those from flags.
@@ -163,19 +162,19 @@ fn key_of_variable(variable: &str) -> Result<Option<&'static Key>, ConfigError> 
     let is_tool_variable = TOOL_VARIABLES.contains(&name)
         || TOOL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     // Kubernetes sets these for every service whose name begins with "quorate".
-    let is_of_a_service = name == "PORT"
+    let is_service_variable = name == "PORT"
         || name.starts_with("PORT_")
         || name.starts_with("SERVICE_")
         || name.contains("_SERVICE_")
         || name.contains("_PORT_")
         || name.ends_with("_PORT");
-    if is_tool_variable || is_of_a_service {
+    if is_tool_variable || is_service_variable {
         return Ok(None);
     }
     Err(ConfigError::UnknownKey {
         origin: SettingSource::Environment,
         key: variable.to_owned(),
-        nearest: nearest(&name.to_lowercase()).map(Key::variable),
+        nearest: nearest_key(&name.to_lowercase()).map(Key::variable),
     })
 }
 
@@ -186,19 +185,19 @@ fn find(name: &str, origin: SettingSource) -> Result<&'static Key, ConfigError> 
     Err(ConfigError::UnknownKey {
         origin,
         key: name.to_owned(),
-        nearest: nearest(name).map(|key| key.name.to_owned()),
+        nearest: nearest_key(name).map(|key| key.name.to_owned()),
     })
 }
 
-/// The most similar key, which the user may have meant.
-fn nearest(name: &str) -> Option<&'static Key> {
+/// Returns the most similar key, to suggest for a misspelled name.
+fn nearest_key(name: &str) -> Option<&'static Key> {
     let similarity = |key: &&Key| (strsim::jaro_winkler(key.name, name) * 1000.0) as u32;
     KEYS.iter()
         .max_by_key(similarity)
         .filter(|key| similarity(key) >= 700)
 }
 
-/// Reads the settings of each node in a file. Settings outside of `[nodes.NAME]` are for all nodes.
+/// Reads each node's settings from a file. Settings outside `[nodes.NAME]` apply to all nodes.
 pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         what: "configuration file",
@@ -217,28 +216,30 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
     }
     let origin = SettingSource::File(path.to_owned());
     let Some(nodes) = table.remove("nodes") else {
-        return Ok(vec![settings_in(table, "", &origin)?]);
+        return Ok(vec![parse_table(table, "", &origin)?]);
     };
-    let for_all = settings_in(table, "", &origin)?;
+    let common = parse_table(table, "", &origin)?;
     let nodes = match nodes {
         toml::Value::Table(nodes) if !nodes.is_empty() => nodes,
         other => {
-            let wrong = Setting::new("nodes", other, &origin);
-            return Err(wrong.wrong("expected one table per node, such as [nodes.node-1]"));
+            let setting = Setting::new("nodes", other, &origin);
+            return Err(
+                setting.invalid_value("expected one table per node, such as [nodes.node-1]")
+            );
         }
     };
     let mut all = Vec::new();
     for (name, own) in nodes {
-        let place = format!("nodes.{name}");
+        let table_path = format!("nodes.{name}");
         let toml::Value::Table(own) = own else {
-            let wrong = Setting::new(&place, own, &origin);
-            return Err(wrong.wrong(format!("expected a table [{place}]")));
+            let setting = Setting::new(&table_path, own, &origin);
+            return Err(setting.invalid_value(format!("expected a table [{table_path}]")));
         };
-        let mut settings = for_all.clone();
-        settings.extend(settings_in(own, &format!("{place}."), &origin)?);
-        if let Some(second) = settings.insert("name", Setting::new(&place, name, &origin)) {
-            return Err(second.wrong(format!(
-                "node name is already set by [{place}]; remove this key"
+        let mut settings = common.clone();
+        settings.extend(parse_table(own, &format!("{table_path}."), &origin)?);
+        if let Some(second) = settings.insert("name", Setting::new(&table_path, name, &origin)) {
+            return Err(second.invalid_value(format!(
+                "node name is already set by [{table_path}]; remove this key"
             )));
         }
         all.push(settings);
@@ -246,32 +247,32 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<Settings>, ConfigError> {
     Ok(all)
 }
 
-/// Reads the settings of a table. `place` is the position of the table in the file, for errors.
-fn settings_in(
+/// Reads the settings in a TOML table. `key_prefix` is the table's path in the file, for error
+/// messages.
+fn parse_table(
     table: toml::Table,
-    place: &str,
+    key_prefix: &str,
     origin: &SettingSource,
 ) -> Result<Settings, ConfigError> {
     let mut settings = BTreeMap::new();
     for (name, value) in table {
         let key = find(&name, origin.clone())?;
-        let named = format!("{place}{name}");
-        let wrong = |reason| Setting::new(&named, &value, origin).wrong(reason);
-        let text = text_of(key, &value).map_err(wrong)?;
+        let named = format!("{key_prefix}{name}");
+        let text = to_setting_text(key, &value)
+            .map_err(|reason| Setting::new(&named, &value, origin).invalid_value(reason))?;
         settings.insert(key.name, Setting::new(named, text, origin));
     }
     Ok(settings)
 }
 
-/// Converts a value of the file to the text that a variable or a flag would contain.
-fn text_of(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
+/// Converts a TOML value to the text that an environment variable or a flag would contain.
+fn to_setting_text(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
     match value {
         toml::Value::String(text) => Ok(text.clone()),
         toml::Value::Integer(number) => Ok(number.to_string()),
         toml::Value::Boolean(flag) if key.form == ValueKind::Flag => Ok(flag.to_string()),
         toml::Value::Array(list) if key.form == ValueKind::List => {
-            let texts = list.iter().map(toml::Value::as_str);
-            let texts: Option<Vec<&str>> = texts.collect();
+            let texts: Option<Vec<&str>> = list.iter().map(toml::Value::as_str).collect();
             match texts.ok_or("expected a list of strings")?.join(",") {
                 none if none.is_empty() => Ok("none".to_owned()),
                 texts => Ok(texts),
@@ -288,7 +289,7 @@ pub(super) struct MergedSettings<'a> {
 }
 
 impl MergedSettings<'_> {
-    /// The text of a key, or its default.
+    /// Returns the configured value of a key, or its default.
     pub(super) fn setting(&self, name: &'static str) -> Result<Setting, ConfigError> {
         let key = KEYS
             .iter()
@@ -296,21 +297,17 @@ impl MergedSettings<'_> {
             .expect("key is in the settings table");
         if let Some(setting) = self.settings.get(name) {
             if setting.text.is_empty() {
-                return Err(setting.wrong(format!("must not be empty ({})", key.meaning)));
+                return Err(setting.invalid_value(format!("must not be empty ({})", key.meaning)));
             }
             return Ok(setting.clone());
         }
-        let missing = || ConfigError::Missing {
+        let default = key.default.ok_or_else(|| ConfigError::Missing {
             path: self.path.to_owned(),
             key: key.name,
             meaning: key.meaning,
-        };
+        })?;
         let origin = SettingSource::File(self.path.to_owned());
-        Ok(Setting::new(
-            name,
-            key.default.ok_or_else(missing)?,
-            &origin,
-        ))
+        Ok(Setting::new(name, default, &origin))
     }
 }
 

@@ -9,9 +9,9 @@ use super::DevCluster;
 use crate::host::experiments::lock;
 
 impl DevCluster {
-    /// Stops, starts and cuts off whatever the experiment needs. Blocks for as long as the nodes
-    /// take.
-    pub(super) fn begin(&mut self, wanted: Experiment) -> Result<(), String> {
+    /// Stops or starts nodes and partitions regions to match `wanted`. Blocks until the nodes have
+    /// stopped or started.
+    pub(super) fn apply_experiment(&mut self, wanted: Experiment) -> Result<(), String> {
         let nodes: BTreeSet<&str> = self.nodes.iter().map(|node| &*node.name).collect();
         let regions: BTreeSet<&str> = self.nodes.iter().map(|node| &*node.region).collect();
         for (given, known) in [(&wanted.stopped, nodes), (&wanted.partitioned, regions)] {

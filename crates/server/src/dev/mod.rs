@@ -28,10 +28,11 @@ use crate::setup::files::{InitError, client_toml};
 use crate::setup::init::{init_at, region_of};
 pub use region_latency::RegionLatency;
 
-/// The port of Redis, which clients use by default.
+/// The default Redis port.
 pub const REDIS_PORT: u16 = 6379;
 
-/// The largest block cache of a node. The machine of a developer runs other programs, too.
+/// The maximum block cache size per node, kept small because a developer's machine also runs other
+/// programs.
 const BLOCK_CACHE_BYTES_MAX: usize = 64 << 20;
 
 /// This file marks a directory that [`DevCluster`] created, and records its options.
@@ -42,19 +43,19 @@ const OPTIONS_FILE: &str = "dev.json";
 pub struct DevOptions {
     /// The number of nodes, at least 1.
     pub nodes: u16,
-    /// The regions, assigned to the nodes in turn. Empty for a single region.
+    /// The regions, assigned to the nodes round-robin. Empty for a single region.
     pub regions: Vec<String>,
-    /// Simulates latency between regions: the given distances, and typical ones between all other
-    /// pairs. `None` simulates nothing.
+    /// The simulated latencies between regions. Pairs that are not listed get a typical latency.
+    /// `None` disables the simulation.
     pub latency: Option<Vec<RegionLatency>>,
-    /// The directory for the cluster's files. A cluster that an earlier run created there is used
-    /// again. `None` uses a temporary directory, which is removed at the end.
+    /// The directory for the cluster's files. An existing cluster in it is reused. `None` uses a
+    /// temporary directory, which is removed on shutdown.
     pub data_dir: Option<PathBuf>,
     /// The HTTP port of the first node on 127.0.0.1. The other nodes use the ports after it. 0 lets
     /// the system choose.
     pub http_port: u16,
-    /// The same for Redis clients. `None` uses 6379 and the ports after it, unless one of them is
-    /// in use or `http_port` is 0. Then the system chooses.
+    /// Like `http_port`, for Redis clients. `None` uses consecutive ports from 6379, or lets the
+    /// system choose if one of them is in use or `http_port` is 0.
     pub redis_port: Option<u16>,
 }
 
@@ -75,9 +76,9 @@ impl Default for DevOptions {
 /// One node of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct DevNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its region.
+    /// The node's region.
     pub region: String,
     /// The node's HTTP address, `http://host:port`.
     pub url: String,
@@ -87,7 +88,7 @@ pub struct DevNode {
     pub redis: String,
 }
 
-/// Why the cluster did not start. No node is running then.
+/// An error starting the cluster. No node is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     /// The cluster's files could not be created.
@@ -99,17 +100,17 @@ pub enum DevError {
     /// The options are invalid, or do not match the cluster in the directory.
     #[error("{0}")]
     Options(String),
-    /// An operation on the file system failed.
+    /// A file system operation failed.
     #[error("failed to {action} {}: {source}", .path.display())]
     Io {
         /// The failed operation.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A port for clients is in use.
+    /// A client port is already in use.
     #[error(
         "{node}: TCP {address} is already in use; choose another port with --http-port or \
          --redis-port"
@@ -151,11 +152,11 @@ pub struct DevCluster {
     // Declared before the directory, because fields drop in this order: no node may have files open
     // when the directory is removed.
     running: NodeGroup,
-    /// The configurations of all nodes, to start them again.
+    /// The configurations of all nodes, for restarting them.
     configs: Vec<NodeConfig>,
     distances: Vec<RegionLatency>,
     network: Option<Network>,
-    /// The experiments that the nodes ask for.
+    /// Fault injection requests forwarded by the nodes.
     requests: mpsc::UnboundedReceiver<ExperimentRequest>,
     experiment: Arc<Mutex<Experiment>>,
     nodes: Vec<DevNode>,
@@ -177,7 +178,7 @@ impl DevCluster {
         }
         let redis_port = first_redis_port(&options)?;
         let distances = match &options.latency {
-            Some(given) => region_latency::of_all(&options.regions, given)?,
+            Some(given) => region_latency::for_all_pairs(&options.regions, given)?,
             None => Vec::new(),
         };
         let (dir, temporary) = match &options.data_dir {
@@ -186,10 +187,11 @@ impl DevCluster {
                 None,
             ),
             None => {
-                let made = tempfile::Builder::new().prefix("quorate-dev-").tempdir();
-                let made =
-                    made.map_err(io_error("create a directory in", &std::env::temp_dir()))?;
-                (made.path().to_owned(), Some(made))
+                let temp_dir = tempfile::Builder::new()
+                    .prefix("quorate-dev-")
+                    .tempdir()
+                    .map_err(io_error("create a directory in", &std::env::temp_dir()))?;
+                (temp_dir.path().to_owned(), Some(temp_dir))
             }
         };
         prepare(&dir, &options)?;
@@ -204,30 +206,33 @@ impl DevCluster {
         })?;
         // The simulated links listen at the addresses in the layout, and the nodes listen
         // elsewhere.
-        let (mut network, mut quic_ports) = (None, Vec::new());
+        let mut network = None;
+        let mut quic_ports = Vec::new();
         if !distances.is_empty() {
-            let is_named = |port: &u16| {
-                let end = format!(":{port}");
-                layout.nodes().iter().any(|node| node.quic.ends_with(&end))
-            };
             // Request twice as many ports, because the free ports may include those in the layout.
             quic_ports = free_udp_ports(2 * options.nodes)?;
-            quic_ports.retain(|port| !is_named(port));
+            quic_ports.retain(|port| {
+                let suffix = format!(":{port}");
+                !layout
+                    .nodes()
+                    .iter()
+                    .any(|node| node.quic.ends_with(&suffix))
+            });
             network = Some(region_latency::simulate(&distances, &layout, &quic_ports)?);
         }
         let (sender, requests) = mpsc::unbounded_channel();
         let experiment = Arc::default();
         let mut configs = Vec::new();
-        for (at, spec) in (0..).zip(layout.nodes()) {
+        for (index, spec) in (0..).zip(layout.nodes()) {
             let address = |first: u16| {
-                let port = if first == 0 { 0 } else { first + at };
+                let port = if first == 0 { 0 } else { first + index };
                 format!("127.0.0.1:{port}")
             };
             let mut overrides = BTreeMap::from([
                 ("http_listen".to_owned(), address(options.http_port)),
                 ("redis_listen".to_owned(), address(redis_port)),
             ]);
-            if let Some(port) = quic_ports.get(usize::from(at)) {
+            if let Some(port) = quic_ports.get(usize::from(index)) {
                 overrides.insert("quic_listen".into(), format!("127.0.0.1:{port}"));
             }
             let file = dir.join(format!("{}.toml", spec.name));
@@ -257,9 +262,9 @@ impl DevCluster {
             })
             .collect();
         // With simulated latency, every client belongs to a region.
-        let client_config = match options.regions.first().filter(|_| !distances.is_empty()) {
-            Some(region) => format!("client-{region}.toml"),
-            None => "client.toml".into(),
+        let client_config = match options.regions.first() {
+            Some(region) if !distances.is_empty() => format!("client-{region}.toml"),
+            _ => "client.toml".into(),
         };
         // The HTTP ports may differ from those of the last start.
         let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
@@ -293,7 +298,7 @@ impl DevCluster {
         &self.nodes
     }
 
-    /// The simulated distances between regions. Empty if latency is not simulated.
+    /// The simulated latencies between regions. Empty if latency is not simulated.
     #[must_use]
     pub fn distances(&self) -> &[RegionLatency] {
         &self.distances
@@ -312,25 +317,25 @@ impl DevCluster {
         &self.dir
     }
 
-    /// Stops the node with this name. The node shuts down cleanly, so the other nodes learn of it
-    /// at once. Returns `false` if no such node is running.
+    /// Stops the named node. The shutdown is clean, so its peers are notified immediately. Returns
+    /// `false` if no such node is running.
     ///
     /// # Errors
     ///
-    /// [`NodeFailure`] if the node had already ended for another reason.
+    /// [`NodeFailure`] if the node had already failed.
     pub fn stop_node(&mut self, name: &str) -> Result<bool, NodeFailure> {
         self.running.stop_node(name)
     }
 
-    /// Waits until any node has ended by itself, and returns its name and how it ended. Meanwhile,
-    /// it carries out the experiments that the nodes are asked for over HTTP. Cancelling this
-    /// future loses nothing.
+    /// Waits until any node exits on its own, and returns its name and result. Meanwhile, applies
+    /// the fault injection experiments that the nodes receive over HTTP. This method is cancel
+    /// safe.
     pub async fn wait(&mut self) -> (String, Result<(), NodeFailure>) {
         loop {
             tokio::select! {
                 ended = self.running.wait_for_any() => return ended,
                 Some((wanted, done)) = self.requests.recv() => {
-                    let _ = done.send(self.begin(wanted));
+                    let _ = done.send(self.apply_experiment(wanted));
                 }
             }
         }
@@ -340,33 +345,36 @@ impl DevCluster {
     ///
     /// # Errors
     ///
-    /// The first [`NodeFailure`] of a node that had already ended for another reason. All other
-    /// nodes are stopped nevertheless.
+    /// The first [`NodeFailure`] of a node that had already failed. All other nodes are still
+    /// stopped.
     pub fn stop(self) -> Result<(), NodeFailure> {
         self.running.stop()
     }
 }
 
-/// Chooses the first port for Redis clients, and checks that all nodes can have their ports.
+/// Chooses the first Redis port, and checks that the HTTP and Redis port ranges are valid and
+/// disjoint.
 fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
-    let (nodes, http) = (options.nodes, options.http_port);
+    let nodes = options.nodes;
+    let http = options.http_port;
     let overlaps = |redis: u16| http != 0 && redis != 0 && http.abs_diff(redis) < nodes;
     let redis = options.redis_port.unwrap_or_else(|| {
         let mut all = (REDIS_PORT..=u16::MAX).take(nodes.into());
-        if http != 0 && !overlaps(REDIS_PORT) && all.all(is_free) {
+        if http != 0 && !overlaps(REDIS_PORT) && all.all(is_tcp_port_free) {
             REDIS_PORT
         } else {
             0
         }
     });
-    let last = |port: u16| {
+    let last_port = |port: u16| {
         port.checked_add(nodes - 1).ok_or_else(|| {
             DevError::Options(format!(
                 "base port {port} too high for {nodes} nodes (maximum port 65535)"
             ))
         })
     };
-    let (last_http, last_redis) = (last(http)?, last(redis)?);
+    let last_http = last_port(http)?;
+    let last_redis = last_port(redis)?;
     if overlaps(redis) {
         return Err(DevError::Options(format!(
             "HTTP ports {http} to {last_http} and Redis ports {redis} to {last_redis} overlap \
@@ -376,14 +384,15 @@ fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
     Ok(redis)
 }
 
-/// Whether no process has this TCP port at a loopback address. The machine may have no IPv6.
-fn is_free(port: u16) -> bool {
+/// Whether this TCP port is unused on the loopback addresses. Tolerates machines without IPv6.
+fn is_tcp_port_free(port: u16) -> bool {
     let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
     let is_taken = ipv6.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     !is_taken && TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 
-/// An HTTP port can be chosen on the command line, so the error names the option.
+/// Converts a node's start error. A port conflict gets its own variant, whose message names the
+/// flags that change the port.
 fn start_error(NodeStartError { node, source }: NodeStartError) -> DevError {
     match source {
         StartError::Tcp { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
@@ -424,16 +433,16 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
     let ports = free_udp_ports(options.nodes)?;
     let nodes: Vec<NodeSpec> = (0..options.nodes)
         .zip(ports)
-        .map(|(at, quic)| {
+        .map(|(index, quic)| {
             let http = if options.http_port == 0 {
                 quic
             } else {
-                options.http_port + at
+                options.http_port + index
             };
-            let name = format!("node-{}", at + 1);
+            let name = format!("node-{}", index + 1);
             NodeSpec {
-                id: NodeId(u64::from(at) + 1),
-                region: region_of(&options.regions, usize::from(at)),
+                id: NodeId(u64::from(index) + 1),
+                region: region_of(&options.regions, usize::from(index)),
                 zone: name.clone(),
                 name,
                 weight: 1,
@@ -448,8 +457,8 @@ fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
     fs::write(&options_file, text).map_err(io_error("write", &options_file))
 }
 
-/// The system does not assign ports from this range to other sockets. A port that is free now, and
-/// is written to a file, is therefore likely to be free at the next start.
+/// This range is below the ephemeral ports that the system assigns, so a port that is free now and
+/// saved to a file is likely to be free at the next start too.
 const PORTS: std::ops::Range<u16> = 16_000..32_000;
 
 /// Finds distinct UDP ports that are free at this moment.
@@ -457,7 +466,7 @@ fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
     // Calls in one process start at different ports, and so do different processes.
     static TRIED: AtomicU16 = AtomicU16::new(0);
     let start = std::process::id().wrapping_mul(89);
-    let room = u32::from(PORTS.end - PORTS.start);
+    let range_len = u32::from(PORTS.end - PORTS.start);
     let mut sockets = Vec::new();
     let mut ports = Vec::new();
     for _ in PORTS {
@@ -465,7 +474,7 @@ fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
             break;
         }
         let tried = u32::from(TRIED.fetch_add(1, Ordering::Relaxed));
-        let offset = (start % room + tried) % room;
+        let offset = (start % range_len + tried) % range_len;
         let port = PORTS.start + u16::try_from(offset).expect("offset is within the port range");
         if let Ok(socket) = UdpSocket::bind(("127.0.0.1", port)) {
             sockets.push(socket);
@@ -488,7 +497,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_returns_the_name_of_a_node_that_ends() {
+    fn wait_returns_the_name_of_the_exited_node() {
         let options = DevOptions {
             http_port: 0,
             ..DevOptions::default()
@@ -499,8 +508,8 @@ mod tests {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let a_moment = std::time::Duration::from_millis(50);
-            let none = tokio::time::timeout(a_moment, cluster.wait()).await;
+            let timeout = std::time::Duration::from_millis(50);
+            let none = tokio::time::timeout(timeout, cluster.wait()).await;
             assert!(none.is_err(), "no node should have ended: {none:?}");
             let second = cluster.running.iter().nth(1);
             second.expect("two nodes run").request_stop();
@@ -509,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_names_a_taken_port_of_a_simulated_link() {
+    fn error_names_the_occupied_port_of_a_simulated_link() {
         let dir = tempfile::tempdir().unwrap();
         let options = DevOptions {
             regions: vec!["eu".into(), "us".into()],

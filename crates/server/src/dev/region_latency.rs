@@ -11,7 +11,7 @@ use quorate_transport::BindError;
 
 use crate::dev::DevError;
 
-/// The timeouts of nodes allow round trips of up to 400 ms.
+/// The maximum one-way delay. Node timeouts allow round trips of up to 400 ms.
 const DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// The one-way delay between two regions.
@@ -23,13 +23,13 @@ pub struct RegionLatency {
     pub delay: Duration,
 }
 
-/// The distances of all pairs of regions: the given distance, or else a typical one.
-pub(crate) fn of_all(
+/// Returns the latency of every pair of regions: the one in `given`, or else a typical one.
+pub(crate) fn for_all_pairs(
     regions: &[String],
     given: &[RegionLatency],
 ) -> Result<Vec<RegionLatency>, DevError> {
     let regions: BTreeSet<&String> = regions.iter().collect();
-    let reject = |why: String| Err(DevError::Options(why));
+    let reject = |reason: String| Err(DevError::Options(reason));
     if regions.len() < 2 {
         return reject(
             "latency simulation requires multiple regions; try --regions eu,us,ap".into(),
@@ -57,11 +57,14 @@ pub(crate) fn of_all(
         }
     }
     let mut all = Vec::new();
-    for (at, one) in regions.iter().enumerate() {
-        for other in regions.iter().skip(at + 1) {
-            let is_this = |d: &&RegionLatency| d.between.contains(one) && d.between.contains(other);
+    for (index, one) in regions.iter().enumerate() {
+        for other in regions.iter().skip(index + 1) {
             // The last one wins, as with other options that are given twice.
-            let delay = given.iter().rev().find(is_this).map(|d| d.delay);
+            let delay = given
+                .iter()
+                .rev()
+                .find(|latency| latency.between.contains(one) && latency.between.contains(other))
+                .map(|latency| latency.delay);
             all.push(RegionLatency {
                 between: [(*one).clone(), (*other).clone()],
                 delay: delay.unwrap_or_else(|| typical_delay(one, other)),
@@ -126,9 +129,9 @@ mod tests {
     }
 
     #[test]
-    fn pairs_without_a_given_distance_get_a_typical_one() {
+    fn unlisted_pairs_get_a_typical_latency() {
         let regions = ["eu", "us", "ap"].map(str::to_owned);
-        let all = of_all(&regions, &[distance("us", "eu", 7)]).unwrap();
+        let all = for_all_pairs(&regions, &[distance("us", "eu", 7)]).unwrap();
         let expected = [("ap", "eu", 110), ("ap", "us", 75), ("eu", "us", 7)];
         assert_eq!(
             all,
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do() {
+    fn invalid_latencies_are_rejected_with_a_hint() {
         let regions = ["eu", "us"].map(str::to_owned);
         for (regions, given, words) in [
             (&regions[..1], None, "--regions"),
@@ -150,7 +153,7 @@ mod tests {
             (&regions, Some(distance("eu", "us", 900)), "200ms"),
         ] {
             let given: Vec<RegionLatency> = given.into_iter().collect();
-            let error = of_all(regions, &given).unwrap_err().to_string();
+            let error = for_all_pairs(regions, &given).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The nodes that cannot run, by name, each with the reason.
+/// The failure reason of each failed node, by node name.
 type NodeFailures = BTreeMap<String, String>;
 
 /// Shared by the nodes of a process.
@@ -24,13 +24,13 @@ impl ColocatedNodes {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a node cannot run now.
-    pub(crate) fn failed(&self, node: &str, reason: String) {
+    /// Records that a node has failed.
+    pub(crate) fn mark_failed(&self, node: &str, reason: String) {
         self.lock().insert(node.to_owned(), reason);
     }
 
-    /// Records that a node runs.
-    pub(crate) fn started(&self, node: &str) {
+    /// Clears a node's failure once it has started.
+    pub(crate) fn mark_started(&self, node: &str) {
         self.lock().remove(node);
     }
 

@@ -6,15 +6,15 @@ use quorate_gateway::Experiment;
 use quorate_protocol::Rejection;
 use tokio::sync::{mpsc, oneshot};
 
-/// An experiment that a node was asked for, and the channel for its result.
+/// A requested experiment, and the channel for its result.
 pub(crate) type ExperimentRequest = (Experiment, oneshot::Sender<Result<(), String>>);
 
-/// Sends the experiments that a node is asked for to its [`DevCluster`](crate::DevCluster).
+/// Forwards a node's fault injection requests to its [`DevCluster`](crate::DevCluster).
 #[derive(Clone, Debug)]
 pub(crate) struct FaultInjectionClient {
     node: String,
     cluster: mpsc::UnboundedSender<ExperimentRequest>,
-    /// The experiment under way.
+    /// The active experiment.
     current: Arc<Mutex<Experiment>>,
 }
 
@@ -43,20 +43,19 @@ impl FaultInjectionClient {
         let Some(wanted) = wanted else {
             return Ok(lock(&self.current).clone());
         };
-        let impossible = |why: String| Rejection::InvalidArgument(why);
         // A node cannot stop itself, because its shutdown waits for this request.
         if wanted.stopped.contains(&self.node) {
-            return Err(impossible(format!(
+            return Err(Rejection::InvalidArgument(format!(
                 "{} cannot stop itself; send the request to another node",
                 self.node
             )));
         }
         let (done, result) = oneshot::channel();
         let _ = self.cluster.send((wanted.clone(), done));
-        let result = result.await;
         result
+            .await
             .map_err(|_| Rejection::Draining)?
-            .map_err(impossible)?;
+            .map_err(Rejection::InvalidArgument)?;
         Ok(wanted)
     }
 }

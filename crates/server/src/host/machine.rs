@@ -14,18 +14,18 @@ use super::open_files;
 /// The assumed memory size if detection fails.
 const MEMORY_BYTES_UNKNOWN: u64 = 2 << 30;
 
-/// This file in the data directory has the number of nodes on the machine. The current layout is
-/// in the database, but a node needs the number before it opens the database.
+/// The file in the data directory that stores the number of nodes on this machine. The current
+/// layout is in the database, but a node needs the number before it can open the database.
 const NODES_FILE: &str = "NODES_ON_MACHINE";
 
 /// The resources that this process may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HostResources {
-    /// The memory of the machine, or the lowest limit of the control groups of this process.
+    /// The machine's memory, or the lowest cgroup memory limit of this process.
     pub(crate) memory_bytes: u64,
-    /// The number of cores, also within the limits of the control groups.
+    /// The number of usable cores, taking cgroup limits into account.
     pub(crate) cores: usize,
-    /// The limit of open files.
+    /// The open file limit.
     pub(crate) open_files: u64,
 }
 
@@ -34,12 +34,13 @@ impl HostResources {
         HostResources {
             memory_bytes: memory_bytes(|path| fs::read_to_string(path).ok()),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
-            open_files: open_files::highest_limit(),
+            open_files: open_files::raise_to_maximum(),
         }
     }
 }
 
-/// The size of the file system of a directory, which need not exist yet. `u64::MAX` if unknown.
+/// Returns the size of the file system that holds `dir`, which need not exist yet, or `u64::MAX` if
+/// unknown.
 pub(crate) fn disk_bytes(dir: &Path) -> u64 {
     let dir = std::path::absolute(dir).unwrap_or_default();
     let disk = dir
@@ -56,63 +57,78 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
         Some(kib.trim().parse::<u64>().ok()?.saturating_mul(1024))
     });
     let files = limit_files(&text("/proc/self/cgroup"), &text("/proc/self/mountinfo"));
-    // A group without a limit has the word "max", or a huge number.
+    // An unlimited cgroup reports "max" or a huge number.
     let limits = files
         .iter()
         .filter_map(|file| read(file)?.trim().parse().ok());
     limits.fold(installed.unwrap_or(MEMORY_BYTES_UNKNOWN), u64::min)
 }
 
-/// The files with the memory limits of this process's control group and of its parents, in both
-/// versions of control groups. `man 7 cgroups` and `man 5 proc_pid_mountinfo` have the formats.
+/// Returns the memory limit files of this process's cgroup and its ancestors, for cgroups v1 and
+/// v2. See `man 7 cgroups` and `man 5 proc_pid_mountinfo` for the input formats.
 fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
-    let of_mount = |line: &str| {
-        let (mount, system) = line.split_once(" - ")?;
-        let mut mount = mount.split(' ').skip(3);
-        let (root, point) = (mount.next()?, Path::new(mount.next()?));
-        let has = |list: &str, name| list.split(',').any(|item| item == name);
-        let (controller, names): (_, &[_]) = match system.split(' ').collect::<Vec<_>>()[..] {
-            ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
-            ["cgroup", _, options] if has(options, "memory") => {
-                ("memory", &["memory.limit_in_bytes"])
-            }
-            _ => return None,
-        };
-        let group = groups.lines().find_map(|line| {
-            let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-            has(controllers, controller).then_some(Path::new(group))
-        })?;
-        // In a container, the mount often begins at the container's own group.
-        let own = point.join(group.strip_prefix(root).unwrap_or(Path::new("")));
-        let dirs = own.ancestors().take_while(|dir| dir.starts_with(point));
-        let files = dirs.flat_map(|dir| names.iter().map(|name| dir.join(name)));
-        Some(files.collect::<Vec<_>>())
+    mounts
+        .lines()
+        .filter_map(|line| limit_files_in_mount(groups, line))
+        .flatten()
+        .collect()
+}
+
+/// Returns the limit files for one `mountinfo` line, or `None` if it is not a memory cgroup mount.
+fn limit_files_in_mount(groups: &str, mount_line: &str) -> Option<Vec<PathBuf>> {
+    let (mount, file_system) = mount_line.split_once(" - ")?;
+    let mut fields = mount.split(' ').skip(3);
+    let root = fields.next()?;
+    let mount_point = Path::new(fields.next()?);
+    let list_contains = |list: &str, name| list.split(',').any(|item| item == name);
+    let (controller, names): (_, &[_]) = match file_system.split(' ').collect::<Vec<_>>()[..] {
+        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
+        ["cgroup", _, options] if list_contains(options, "memory") => {
+            ("memory", &["memory.limit_in_bytes"])
+        }
+        _ => return None,
     };
-    mounts.lines().filter_map(of_mount).flatten().collect()
+    let group = groups.lines().find_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        list_contains(controllers, controller).then_some(Path::new(group))
+    })?;
+    // In a container, the mount is often rooted at the container's own cgroup.
+    let group_dir = mount_point.join(group.strip_prefix(root).unwrap_or(Path::new("")));
+    let files = group_dir
+        .ancestors()
+        .take_while(|dir| dir.starts_with(mount_point))
+        .flat_map(|dir| names.iter().map(|name| dir.join(name)))
+        .collect();
+    Some(files)
 }
 
 /// The number of nodes on the machine of `own`, including `own`. Nodes share a machine if the
 /// layout says so, or if their addresses have the same host.
 fn count_nodes(own: &NodeSpec, nodes: &[NodeSpec]) -> usize {
-    let is_here = |node: &&NodeSpec| {
+    let is_colocated = |node: &&NodeSpec| {
         node.machine_name() == own.machine_name()
             || host_of(&node.quic) == host_of(&own.quic)
             || (is_loopback(&node.quic) && is_loopback(&own.quic))
     };
-    let here = nodes.iter().filter(is_here).chain([own]);
-    here.map(|node| node.id).collect::<BTreeSet<_>>().len()
+    let colocated = nodes.iter().filter(is_colocated).chain([own]);
+    colocated.map(|node| node.id).collect::<BTreeSet<_>>().len()
 }
 
-/// The number of nodes on this machine when the node last ran. Before its first start, the number
-/// follows from the nodes of the `first` layout.
-pub(crate) fn nodes(data_dir: &Path, own: &NodeSpec, first: &[NodeSpec]) -> usize {
-    let saved = fs::read_to_string(data_dir.join(NODES_FILE)).ok();
-    let saved = saved.and_then(|text| text.trim().parse().ok());
-    saved.unwrap_or_else(|| count_nodes(own, first))
+/// Returns the number of nodes on this machine as saved by the last run. If none was saved, counts
+/// them in `initial_nodes`, the nodes of the initial layout.
+pub(crate) fn load_node_count(
+    data_dir: &Path,
+    own: &NodeSpec,
+    initial_nodes: &[NodeSpec],
+) -> usize {
+    let saved = fs::read_to_string(data_dir.join(NODES_FILE))
+        .ok()
+        .and_then(|text| text.trim().parse().ok());
+    saved.unwrap_or_else(|| count_nodes(own, initial_nodes))
 }
 
 /// Saves the number of nodes on this machine for the next start, whenever it changes.
-pub(crate) async fn save_nodes(
+pub(crate) async fn save_node_count(
     data_dir: PathBuf,
     own: NodeSpec,
     mut saved: usize,
@@ -139,7 +155,7 @@ pub(crate) async fn save_nodes(
             Ok(Err(error)) => {
                 tracing::warn!(node, %error, "failed to save per-machine node count");
             }
-            // The node is about to end.
+            // The node is shutting down.
             Err(_) => return,
         }
     }
@@ -155,7 +171,8 @@ mod tests {
                       31 25 0:27 / /sys/fs/cgroup/memory rw shared:9 - cgroup cgroup rw,memory";
     const V2: &str = "29 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
 
-    /// The memory on a machine with 16 GiB. `limits` are files below `/sys/fs/cgroup`.
+    /// Returns the usable memory on a machine with 16 GiB. `limits` are files under
+    /// `/sys/fs/cgroup`.
     fn memory(groups: &str, mounts: &str, limits: &[(&str, &str)]) -> u64 {
         memory_bytes(|path| {
             let text = match path.to_str()? {
@@ -172,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_a_group_and_its_parents_counts() {
+    fn lowest_limit_of_a_cgroup_and_its_ancestors_applies() {
         assert_eq!(memory("", "", &[]), 16 << 30);
         assert_eq!(memory("0::/a", V2, &[("a/memory.max", "max")]), 16 << 30);
         assert_eq!(memory("0::/", V2, &[("memory.max", "500")]), 500);
@@ -189,9 +206,9 @@ mod tests {
         assert_eq!(memory(groups, V1, &[unlimited]), 16 << 30);
         let parent = ("memory/a/memory.limit_in_bytes", "300");
         assert_eq!(memory(groups, V1, &[unlimited, parent]), 300);
-        let of_container = "31 25 0:27 /a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
+        let container_mount = "31 25 0:27 /a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
         let own = ("memory/b/memory.limit_in_bytes", "200");
-        assert_eq!(memory(groups, of_container, &[own]), 200);
+        assert_eq!(memory(groups, container_mount, &[own]), 200);
     }
 
     fn node(id: u64, host: &str, machine: Option<&str>) -> NodeSpec {
@@ -208,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_share_a_machine_by_its_name_or_by_their_host() {
+    fn nodes_are_colocated_by_machine_name_or_host() {
         let nodes = [
             node(1, "db1", None),
             node(2, "10.0.0.1", Some("node-1")),
@@ -225,15 +242,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_start_knows_of_a_node_that_has_joined_the_machine() {
+    async fn node_count_is_saved_for_the_next_start() {
         let dir = tempfile::tempdir().unwrap();
         let first = [node(1, "db1", None), node(2, "db2", None)];
         let own = &first[0];
-        assert_eq!(nodes(dir.path(), own, &first), 1);
+        assert_eq!(load_node_count(dir.path(), own, &first), 1);
         let (members, changes) = watch::channel(Vec::new());
         members.send_replace(vec![first[1].clone(), node(3, "db1", None)]);
         drop(members);
-        save_nodes(dir.path().to_owned(), own.clone(), 1, changes).await;
-        assert_eq!(nodes(dir.path(), own, &first), 2);
+        save_node_count(dir.path().to_owned(), own.clone(), 1, changes).await;
+        assert_eq!(load_node_count(dir.path(), own, &first), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! The machine and the process around a node: addresses, memory, files and other nodes.
+//! A node's host environment: addresses, memory, files and colocated nodes.
 
 pub(crate) mod addresses;
 pub(crate) mod colocated_nodes;

@@ -2,8 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// With a lower limit a node does not start. A large database has hundreds of files, and every
-/// client needs a socket.
+/// A node refuses to start with a lower limit, because a large database has hundreds of files and
+/// every client needs a socket.
 const LIMIT_MIN: u64 = 1024;
 /// With a lower limit a node logs a warning, because it would reject many HTTP clients.
 const LIMIT_RECOMMENDED: u64 = 4096;
@@ -23,47 +23,47 @@ impl FileDescriptorLimits {
     /// database and a quarter for HTTP. HTTP connections can therefore never prevent the database
     /// from opening a file.
     pub(crate) fn of(limit: u64, nodes: usize) -> FileDescriptorLimits {
-        let own = limit / nodes.max(1) as u64;
+        let share = limit / nodes.max(1) as u64;
         FileDescriptorLimits {
-            database: u32::try_from(own / 2).unwrap_or(u32::MAX),
-            http: usize::try_from(own / 4).unwrap_or(usize::MAX).max(1),
+            database: u32::try_from(share / 2).unwrap_or(u32::MAX),
+            http: usize::try_from(share / 4).unwrap_or(usize::MAX).max(1),
         }
     }
 }
 
 /// Raises the limit as far as possible without privileges, and returns it.
-pub(crate) fn highest_limit() -> u64 {
+pub(crate) fn raise_to_maximum() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // `None` means no limit.
     let raised = Rlimit {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    let now = match setrlimit(Resource::Nofile, raised) {
+    let effective = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    now.unwrap_or(u64::MAX)
+    effective.unwrap_or(u64::MAX)
 }
 
-/// Like [`highest_limit`], and checks that the limit is high enough for a node.
+/// Like [`raise_to_maximum`], and checks that the limit is high enough for a node.
 ///
 /// # Errors
 ///
-/// The limit, if it is too low.
+/// Returns the limit as the error if it is below [`LIMIT_MIN`].
 pub(crate) fn raise() -> Result<u64, u64> {
-    let now = highest_limit();
-    if now < LIMIT_MIN {
-        return Err(now);
+    let effective = raise_to_maximum();
+    if effective < LIMIT_MIN {
+        return Err(effective);
     }
-    if now < LIMIT_RECOMMENDED {
+    if effective < LIMIT_RECOMMENDED {
         tracing::warn!(
-            limit = now,
+            limit = effective,
             "open file limit is low, HTTP connections may be rejected; raise it with `ulimit \
              -n` or LimitNOFILE="
         );
     }
-    Ok(now)
+    Ok(effective)
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-/// The directory's permissions, if other users than its owner have any.
-fn permissions_of_others(dir: &Path) -> Option<u32> {
+/// Returns the directory's mode if it grants any access to its group or to other users.
+fn mode_if_shared(dir: &Path) -> Option<u32> {
     // If the metadata cannot be read, opening the directory has already reported why.
     let mode = dir.metadata().ok()?.permissions().mode() & 0o777;
     (mode & 0o077 != 0).then_some(mode)
@@ -12,7 +12,7 @@ fn permissions_of_others(dir: &Path) -> Option<u32> {
 
 /// Warns if other users of the machine may be able to read the stored data.
 pub(crate) fn warn_if_shared(node: &str, dir: &Path) {
-    if let Some(mode) = permissions_of_others(dir) {
+    if let Some(mode) = mode_if_shared(dir) {
         tracing::warn!(
             node,
             data_dir = %dir.display(),
@@ -38,8 +38,8 @@ mod tests {
             (0o755, Some(0o755)),
         ] {
             fs::set_permissions(dir.path(), Permissions::from_mode(mode)).unwrap();
-            assert_eq!(permissions_of_others(dir.path()), found);
+            assert_eq!(mode_if_shared(dir.path()), found);
         }
-        assert_eq!(permissions_of_others(&dir.path().join("none")), None);
+        assert_eq!(mode_if_shared(&dir.path().join("none")), None);
     }
 }

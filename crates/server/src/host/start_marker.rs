@@ -1,8 +1,8 @@
 //! The file `START` in a data directory, which lets a node start without an intact peer.
 //!
 //! The node deletes the file once it has acted on it, or replaces it with the reason for a
-//! rejection. The file names the inode and the creation time of its directory, so a copy is
-//! invalid. Otherwise a copy of the files of `quorate init` could found the cluster a second time.
+//! rejection. The file records its directory's inode and creation time, so a copy is invalid.
+//! Otherwise a copy of the files from `quorate init` could create the cluster a second time.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -17,9 +17,9 @@ const REJECTED_PREFIX: &str = "rejected: ";
 /// The result of processing a [`StartMarker`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StartOutcome {
-    /// Nothing yet. The node may be stopped.
+    /// The node has not processed the marker yet, possibly because it is not running.
     Pending,
-    /// The node has carried out the command, and the result is on disk.
+    /// The node has executed the command, and the result is durable.
     Accepted,
     /// The node has rejected the command, for this reason.
     Rejected(String),
@@ -30,15 +30,16 @@ pub enum StartOutcome {
 pub enum StartMarker {
     /// `quorate init` has created the directory together with the cluster.
     Init,
-    /// `quorate create-cluster`: this node founds a new cluster, and admits the other founders.
+    /// `quorate create-cluster`: this node creates a new cluster, and admits the other initial
+    /// members.
     Found,
     /// `quorate force-start`: no intact peer exists, so this node's layout is the current one.
     ForceStart,
 }
 
 impl StartMarker {
-    /// How long a command stays pending. The operator may give up on a node and use another one, so
-    /// a late start could split the cluster. [`StartMarker::Init`] does not expire.
+    /// How long a pending command remains valid. The operator may give up on a node and use another
+    /// one, so a late start could split the cluster. [`StartMarker::Init`] does not expire.
     pub const TTL: Duration = Duration::from_secs(10 * 60);
 
     /// Writes the marker into a data directory, which is created if it is missing. The node may be
@@ -74,28 +75,30 @@ impl StartMarker {
 
     /// Replaces the marker of a data directory with a rejection, atomically and durably.
     pub(crate) fn reject(data_dir: &Path, reason: &str) -> io::Result<()> {
-        let mut draft = tempfile::NamedTempFile::new_in(data_dir)?;
-        writeln!(draft, "{REJECTED_PREFIX}{reason}")?;
-        draft.persist(data_dir.join(START_FILE))?;
+        let mut temp_file = tempfile::NamedTempFile::new_in(data_dir)?;
+        writeln!(temp_file, "{REJECTED_PREFIX}{reason}")?;
+        temp_file.persist(data_dir.join(START_FILE))?;
         File::open(data_dir)?.sync_all()
     }
 
-    /// The marker of a data directory. `None` if it has none, or one of another directory.
+    /// Reads a data directory's marker. Returns `None` if there is none, or if it was written for
+    /// another directory.
     pub(crate) fn read(data_dir: &Path) -> Option<StartMarker> {
         let found = fs::read_to_string(data_dir.join(START_FILE)).ok()?;
-        let mut all = [
+        [
             StartMarker::Init,
             StartMarker::Found,
             StartMarker::ForceStart,
         ]
-        .into_iter();
-        all.find(|marker| marker.line(data_dir).is_ok_and(|line| line == found))
+        .into_iter()
+        .find(|marker| marker.line(data_dir).is_ok_and(|line| line == found))
     }
 
     /// Whether this marker, which was read from `data_dir`, has outlived [`StartMarker::TTL`].
     pub(crate) fn is_expired(self, data_dir: &Path) -> bool {
         let written = fs::metadata(data_dir.join(START_FILE)).and_then(|file| file.modified());
-        // A time far in the future also expires: the clock was reset, so the age is unknown.
+        // A timestamp far in the future also counts as expired: the clock was reset, so the age is
+        // unknown.
         let age = written.map(|time| time.elapsed().unwrap_or_else(|ahead| ahead.duration()));
         self != StartMarker::Init && !age.is_ok_and(|age| age <= Self::TTL)
     }
@@ -132,7 +135,8 @@ mod tests {
     #[test]
     fn commands_expire_but_init_does_not() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, now) = (root.path(), SystemTime::now());
+        let dir = root.path();
+        let now = SystemTime::now();
         for marker in [
             StartMarker::Init,
             StartMarker::Found,

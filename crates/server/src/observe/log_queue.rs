@@ -73,7 +73,8 @@ impl LogQueue {
         let _ = self.sender.clone().write_all(line.as_bytes());
     }
 
-    /// Writes a line that may be the last one of the process. Waits for at most two seconds.
+    /// Queues and flushes a line that may be the last before the process exits. Blocks for at most
+    /// two seconds.
     pub fn push_and_flush(&self, line: &str) {
         // This makes room, in case the queue is full.
         self.flush();

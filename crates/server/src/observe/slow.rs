@@ -1,5 +1,5 @@
-//! The log of slow requests. Its rate is limited, so that an overloaded cluster does not flood its
-//! logs. The node's status has the latest of them.
+//! The slow request log. It is rate-limited, so that an overloaded cluster does not flood its logs.
+//! The latest entries also appear in the node status.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 const LINES_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// The number of requests in the node's status.
+/// The number of slow requests in the node status.
 const LATEST: usize = 5;
 
 /// Limits how many slow requests are logged, and remembers the latest.
@@ -30,10 +30,10 @@ impl SlowLog {
         self.latest.iter().cloned().collect()
     }
 
-    /// Remembers a slow request of this node, and logs it if another line may be written now. The
-    /// key appears only at log level debug, because keys may be private and logs are often shared.
+    /// Records a slow request, and logs it if the rate limit allows. The key is only logged at
+    /// debug level, because keys may be private and logs are often shared.
     pub(crate) fn add(&mut self, node: &str, peers: &SmallMap<NodeId, String>, slow: &SlowRequest) {
-        let name = |at: &NodeId| peers.get(at).map_or(node, String::as_str);
+        let name = |id: &NodeId| peers.get(id).map_or(node, String::as_str);
         let silent: Vec<&str> = slow.silent.iter().map(name).collect();
         let reason = match (&silent[..], slow.replicas.last()) {
             ([], Some((last, after))) => {
@@ -52,12 +52,13 @@ impl SlowLog {
             took_us: duration_us,
             reason,
         });
-        let Some(suppressed) = self.allows(Instant::now()) else {
+        let Some(suppressed) = self.admit_line(Instant::now()) else {
             return;
         };
-        let response_times = slow.replicas.iter();
-        let response_times =
-            response_times.map(|(at, after)| format!("{}={}us", name(at), after.as_micros()));
+        let response_times = slow
+            .replicas
+            .iter()
+            .map(|(id, after)| format!("{}={}us", name(id), after.as_micros()));
         let silent = silent.iter().map(|name| format!("{name}=silent"));
         let replicas: Vec<String> = response_times.chain(silent).collect();
         tracing::warn!(
@@ -77,9 +78,9 @@ impl SlowLog {
         );
     }
 
-    /// If another line may be written now, returns how many were suppressed since the last one.
-    /// Otherwise counts this line as suppressed.
-    fn allows(&mut self, now: Instant) -> Option<u64> {
+    /// Applies the rate limit to a log line. If the line may be written, returns the number of
+    /// lines suppressed since the previous one. Otherwise counts it as suppressed.
+    fn admit_line(&mut self, now: Instant) -> Option<u64> {
         if self
             .began
             .is_none_or(|began| now.duration_since(began) >= WINDOW)
@@ -105,11 +106,11 @@ mod tests {
         let mut limit = SlowLog::default();
         let start = Instant::now();
         let allowed = (0..25)
-            .filter_map(|_| limit.allows(start))
+            .filter_map(|_| limit.admit_line(start))
             .collect::<Vec<_>>();
         assert_eq!(allowed, [0; LINES_MAX as usize]);
-        assert_eq!(limit.allows(start + WINDOW / 2), None);
-        assert_eq!(limit.allows(start + WINDOW), Some(16));
-        assert_eq!(limit.allows(start + WINDOW), Some(0));
+        assert_eq!(limit.admit_line(start + WINDOW / 2), None);
+        assert_eq!(limit.admit_line(start + WINDOW), Some(16));
+        assert_eq!(limit.admit_line(start + WINDOW), Some(0));
     }
 }

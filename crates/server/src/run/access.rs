@@ -1,11 +1,11 @@
 //! Authentication and authorization of requests, against this node's cache of the credentials.
 //!
-//! The cluster stores the credentials under a key of its system bucket. Each node reads that key
-//! every few seconds, and at once if a client uses an unknown credential, which may be new. It also
-//! saves the value in the data directory. If a read fails, the node keeps the credentials that it
-//! knows. So clients can still use a node that is cut off from the others, even if it restarts. But
-//! after a start, a node first tries to read the current credentials, because some of the saved
-//! ones may have been revoked while it was down.
+//! The cluster stores the credentials under one key in its system bucket. Each node reads that key
+//! every few seconds, and immediately when a client presents an unknown, possibly new, credential.
+//! The node also saves the value in its data directory and keeps its cached credentials if a read
+//! fails, so clients can use a partitioned node even across restarts. After a restart, however, the
+//! node first tries to read the current credentials, because saved ones may have been revoked while
+//! it was down.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -26,31 +26,31 @@ use tokio::sync::{Notify, watch};
 /// effect within this time.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause after a read, even if clients use unknown credentials. So a client that sends wrong
-/// tokens cannot keep the node busy with reads.
+/// The minimum delay between reads, so that a client sending invalid tokens cannot keep the node
+/// busy with reads.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// The retry delay after a read fails to reach quorum.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a node that has started accepts no credentials except those that a quorum returned. It
-/// connects with the other nodes within a second, even if the machine is busy.
+/// How long after startup a node accepts only credentials from a quorum read. Connecting to its
+/// peers takes less than a second, even on a busy machine.
 const ALONE_AFTER: Duration = Duration::from_secs(5);
 
 /// If a read takes longer than this, the cache counts as stale until it completes.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a client with an unknown credential waits for the next read: for the current read, the
-/// pause, and a read that began after the client asked.
+/// How long a client with an unknown credential waits for a refresh. This covers the read in
+/// progress, [`PAUSE_MIN`], and one read that starts after the client's request.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// The file in the data directory with the credentials that the node knows.
+/// The file in the data directory that caches the credentials.
 const FILE: &str = "ACCESS";
 
-/// The pause after the credentials could not be saved.
+/// The retry delay after a failure to save the credentials.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The credentials that a node knows.
+/// A node's current view of the access table.
 #[derive(Clone, Debug)]
 struct CredentialSnapshot {
     table: Arc<AccessTable>,
@@ -58,31 +58,31 @@ struct CredentialSnapshot {
     current_since: Option<Instant>,
 }
 
-/// The credentials that this node knows. [`CredentialRefresher`] updates them.
+/// This node's credential cache, which [`CredentialRefresher`] keeps up to date.
 #[derive(Clone, Debug)]
 pub(crate) struct CredentialCache {
     /// `None` if no credentials were saved or read yet.
     known: watch::Receiver<Option<CredentialSnapshot>>,
-    /// They apply even if the stored table was overwritten.
+    /// Token revocations, which apply even if the stored table was overwritten.
     revocations: watch::Sender<Revocations>,
     read_now: Arc<Notify>,
 }
 
-/// Reads the credentials regularly.
+/// Periodically reads the credentials into a [`CredentialCache`].
 #[derive(Clone, Debug)]
 pub(crate) struct CredentialRefresher {
     known: watch::Sender<Option<CredentialSnapshot>>,
     read_now: Arc<Notify>,
-    /// The credentials that were saved before the start.
+    /// The credentials saved by the previous run.
     saved: Option<AccessTable>,
-    /// From this time on, the node uses the saved credentials, or those of a single replica, if no
-    /// quorum has responded.
+    /// If no quorum has responded by this time, the node falls back to the saved credentials and
+    /// those of a single replica.
     alone_from: Instant,
 }
 
 impl CredentialCache {
-    /// Begins without credentials. `saved` are the credentials of the last start. They are
-    /// used if no quorum returns the current ones.
+    /// Creates an empty cache and its refresher. `saved` holds the credentials from the previous
+    /// run, which are used if no quorum read succeeds.
     pub(crate) fn new(saved: Option<AccessTable>) -> (CredentialRefresher, CredentialCache) {
         let (sender, receiver) = watch::channel(None);
         let read_now = Arc::new(Notify::new());
@@ -113,11 +113,11 @@ impl CredentialCache {
     /// Waits for the next read of the credentials. Call this if a credential is unknown, because it
     /// may be newer than the last read. Returns early if the node cannot reach a quorum.
     pub(crate) async fn refresh(&self) {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         self.read_now.notify_one();
         let is_done = |known: &Option<CredentialSnapshot>| {
             let current_since = known.as_ref().and_then(|known| known.current_since);
-            current_since.is_none_or(|at| at >= asked_at)
+            current_since.is_none_or(|since| since >= requested_at)
         };
         let mut known = self.known.clone();
         let _ = tokio::time::timeout(WAIT_MAX, known.wait_for(is_done)).await;
@@ -139,20 +139,24 @@ impl CredentialCache {
         matches!(checked, Err(Rejection::PermissionDenied(_)))
     }
 
-    /// Whether the client certificate with this name has all roles, or a privilege.
-    pub(crate) fn client_has(&self, name: &str, privilege: fn(&Credential) -> bool) -> bool {
+    /// Whether the named client certificate has all roles, or satisfies `privilege`.
+    pub(crate) fn client_has_privilege(
+        &self,
+        name: &str,
+        privilege: fn(&Credential) -> bool,
+    ) -> bool {
         let found = self.find(|table| table.holder_of_certificate(name, now_s()));
         has_all_roles(name) || found.is_ok_and(|credential| privilege(&credential))
     }
 
-    /// The credential that a bearer token belongs to.
-    pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
+    /// Returns the credential that a bearer token belongs to.
+    pub(crate) fn credential_for_token(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
         let revoked = self.revocations.borrow();
         self.find(|table| table.authenticate(token, &revoked, now_s()))
     }
 
-    /// The name of the credential that a flow belongs to.
-    pub(crate) fn name_of(&self, flow: Flow) -> Option<String> {
+    /// Returns the name of the credential that a flow belongs to.
+    pub(crate) fn credential_name(&self, flow: Flow) -> Option<String> {
         let known = self.known.borrow();
         let all = known.as_ref()?.table.all();
         let mut names = all.into_iter().map(|credential| &credential.name);
@@ -164,8 +168,8 @@ impl CredentialCache {
         &self,
         find: impl FnOnce(&AccessTable) -> Result<&Arc<Credential>, AuthError>,
     ) -> Result<Arc<Credential>, AuthError> {
-        let known = self.known.borrow();
-        let known = known.as_ref().ok_or(AuthError::NotLoaded)?;
+        let guard = self.known.borrow();
+        let known = guard.as_ref().ok_or(AuthError::NotLoaded)?;
         match find(&known.table) {
             // The credential may be newer than the node's table.
             Err(AuthError::Unknown) if known.current_since.is_none() => Err(AuthError::NotLoaded),
@@ -195,8 +199,8 @@ impl CredentialCache {
         })
     }
 
-    /// Checks whether the client whose certificate has this name may exchange messages about the
-    /// node's own certificate.
+    /// Checks that the named client certificate has the operator role, which is required to manage
+    /// the node's certificate.
     pub(crate) fn check_operator(&self, name: &str, generation: u64) -> Result<(), Rejection> {
         self.check_certificate(name, |credential| {
             check_generation(credential, generation)?;
@@ -230,7 +234,8 @@ impl CredentialCache {
     }
 }
 
-/// The roles of an entry apply only to its own generation.
+/// Checks that a certificate has the same generation as its credential, because roles are granted
+/// to one generation only.
 fn check_generation(credential: &Credential, generation: u64) -> Result<(), Rejection> {
     if credential.generation == generation {
         return Ok(());
@@ -253,7 +258,7 @@ impl CredentialRefresher {
         // The last quorum read result, and its decoded table if valid.
         let mut last: Option<Vec<Bytes>> = None;
         let mut table: Option<Arc<AccessTable>> = None;
-        let mut has_copy = false;
+        let mut has_replica_table = false;
         let mut was_denied = false;
         loop {
             let began = Instant::now();
@@ -298,9 +303,10 @@ impl CredentialRefresher {
                     self.mark_outdated();
                     if last.is_none() && Instant::now() >= self.alone_from {
                         if let Some(saved) = self.saved.take() {
-                            self.add(saved);
+                            self.merge_stale(saved);
                         }
-                        has_copy = has_copy || self.add_copy(&send_request).await;
+                        has_replica_table = has_replica_table
+                            || self.merge_from_single_replica(&send_request).await;
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
@@ -315,7 +321,7 @@ impl CredentialRefresher {
         }
     }
 
-    /// Notes that newer credentials may be missing.
+    /// Marks the cache as possibly stale.
     fn mark_outdated(&self) {
         self.known.send_if_modified(|known| {
             let known = known.as_mut();
@@ -323,19 +329,28 @@ impl CredentialRefresher {
         });
     }
 
-    /// For a node that has not reached a quorum since its start: adds the credentials that a single
-    /// replica has. They may be older than the saved ones, so both are merged, and a revocation in
-    /// either one counts. Returns false if no replica has any.
-    async fn add_copy(&self, send_request: &impl AsyncFn(Header, Request) -> Response) -> bool {
-        let copy = read(send_request, Some(Quorum::Count(1)))
+    /// Merges the credentials of a single replica into the cache, for a node that has not reached a
+    /// quorum since startup. They may be older than the saved ones, so a revocation in either table
+    /// applies. Returns false if no replica returned any.
+    async fn merge_from_single_replica(
+        &self,
+        send_request: &impl AsyncFn(Header, Request) -> Response,
+    ) -> bool {
+        let versions = read(send_request, Some(Quorum::Count(1)))
             .await
             .unwrap_or_default();
-        let table = decode(&copy).filter(|_| !copy.is_empty());
-        table.map(|table| self.add(table)).is_some()
+        if versions.is_empty() {
+            return false;
+        }
+        let Some(table) = decode(&versions) else {
+            return false;
+        };
+        self.merge_stale(table);
+        true
     }
 
-    /// Adds credentials that may be outdated.
-    fn add(&self, mut table: AccessTable) {
+    /// Merges possibly stale credentials into the cache.
+    fn merge_stale(&self, mut table: AccessTable) {
         self.known.send_modify(|known| {
             if let Some(known) = known.take() {
                 table.merge(Arc::unwrap_or_clone(known.table));
@@ -348,8 +363,8 @@ impl CredentialRefresher {
     }
 }
 
-/// Loads the credentials that the node knew when it last ran. If the directory was restored from a
-/// backup, deletes them instead, because they may have been revoked long ago.
+/// Loads the credentials saved by the previous run. If the directory was restored from a backup,
+/// deletes them instead, because they may have been revoked long ago.
 pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
     let path = dir.join(FILE);
     if is_restored {
@@ -361,28 +376,33 @@ pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
         Err(error) => Err(error.to_string()),
     };
-    let warn = |why: &String| {
-        let file = path.display();
-        tracing::warn!(%file, why, "failed to load cached credentials");
-    };
-    loaded.inspect_err(warn).ok()
+    match loaded {
+        Ok(table) => Some(table),
+        Err(reason) => {
+            let file = path.display();
+            tracing::warn!(%file, why = reason, "failed to load cached credentials");
+            None
+        }
+    }
 }
 
 /// Saves the credentials in the data directory after each change. Returns when the node stops
 /// reading them.
 pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future<Output = ()> {
     let mut known = access.known;
-    let table =
-        |known: &Option<CredentialSnapshot>| known.as_ref().map(|known| Arc::clone(&known.table));
     let mut saved = None;
     async move {
         while known.changed().await.is_ok() {
             loop {
-                let new = table(&known.borrow_and_update());
+                let new = known
+                    .borrow_and_update()
+                    .as_ref()
+                    .map(|snapshot| Arc::clone(&snapshot.table));
                 let Some(new) = new.filter(|new| saved.as_ref() != Some(new)) else {
                     break;
                 };
-                let (file, text) = (dir.join(FILE), new.encode());
+                let file = dir.join(FILE);
+                let text = new.encode();
                 // The disk may be slow, and this thread serves the whole node.
                 let saving = tokio::task::spawn_blocking(move || save(&file, &text));
                 if saving.await.unwrap_or_default() {
@@ -396,7 +416,7 @@ pub(crate) fn save_changes(access: CredentialCache, dir: PathBuf) -> impl Future
     }
 }
 
-/// Returns whether the credentials are on disk.
+/// Writes the credentials to `file`, and returns whether that succeeded.
 fn save(file: &Path, text: &[u8]) -> bool {
     let saved = replace_file(file, text, 0o600);
     if let Err(error) = &saved {
@@ -418,8 +438,9 @@ fn delete(file: &Path) {
     }
 }
 
-/// The stored versions of the access table. There are several after concurrent changes, and none
-/// before the first credential. If the read failed, returns its response.
+/// Reads the stored versions (siblings) of the access table. There are several after concurrent
+/// changes, and none before the first credential is created. If the read fails, its response is the
+/// error.
 async fn read(
     send_request: &impl AsyncFn(Header, Request) -> Response,
     r: Option<Quorum>,
@@ -450,8 +471,8 @@ async fn read(
     }
 }
 
-/// Merges the stored versions of the table. If one of them is not valid, the node keeps the
-/// credentials that it knows.
+/// Decodes and merges the stored versions of the table. Returns `None` if any is invalid, so that
+/// the node keeps its cached credentials.
 fn decode(versions: &[Bytes]) -> Option<AccessTable> {
     let mut table = AccessTable::default();
     for version in versions {
@@ -483,7 +504,7 @@ mod tests {
         (table, token.unwrap())
     }
 
-    fn found(table: &AccessTable) -> Response {
+    fn response_with(table: &AccessTable) -> Response {
         let value = quorate_protocol::Value::new(table.encode());
         let content = KeyContent::Values {
             siblings: vec![quorate_protocol::LiveValue {
@@ -497,12 +518,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_restarts_alone_knows_its_credentials() {
+    async fn restarted_node_without_a_quorum_uses_saved_credentials() {
         let dir = tempfile::tempdir().unwrap();
         let (table, token) = table_with(1);
         assert!(load(dir.path(), false).is_none());
         let (reader, access) = CredentialCache::new(None);
-        assert_eq!(access.of_token(&token), Err(AuthError::NotLoaded));
+        assert_eq!(
+            access.credential_for_token(&token),
+            Err(AuthError::NotLoaded)
+        );
         let saving = tokio::spawn(save_changes(access, dir.path().to_owned()));
         reader.known.send_replace(Some(CredentialSnapshot {
             table: Arc::new(table),
@@ -511,20 +535,23 @@ mod tests {
         drop(reader);
         saving.await.unwrap();
 
-        // The token may have been revoked while the node was down. So the node waits for the others
-        // first.
+        // The token may have been revoked while the node was down, so the node first waits for a
+        // quorum.
         let (mut reader, mut access) = CredentialCache::new(load(dir.path(), false));
-        assert_eq!(access.of_token(&token), Err(AuthError::NotLoaded));
+        assert_eq!(
+            access.credential_for_token(&token),
+            Err(AuthError::NotLoaded)
+        );
         reader.alone_from = Instant::now();
         let no_quorum = async |_: Header, _| Response::Rejected(Rejection::Overloaded);
         tokio::select! {
             () = reader.run(no_quorum) => unreachable!("it never returns"),
             changed = access.known.changed() => changed.unwrap(),
         }
-        assert_eq!(access.of_token(&token).unwrap().name, "token-1");
+        assert_eq!(access.credential_for_token(&token).unwrap().name, "token-1");
         // This token may have been created since.
         let (_, new) = table_with(2);
-        assert_eq!(access.of_token(&new), Err(AuthError::NotLoaded));
+        assert_eq!(access.credential_for_token(&new), Err(AuthError::NotLoaded));
         assert!(load(dir.path(), true).is_none(), "it was restored");
         assert!(load(dir.path(), false).is_none(), "it was deleted");
         fs::write(dir.path().join(FILE), "{").unwrap();
@@ -542,7 +569,7 @@ mod tests {
         let (mut reader, mut access) = CredentialCache::new(Some(saved));
         reader.alone_from = Instant::now();
         let send_request = async |_: Header, request| match request {
-            Request::Get(get) if get.options.r == Some(Quorum::Count(1)) => found(&other),
+            Request::Get(get) if get.options.r == Some(Quorum::Count(1)) => response_with(&other),
             _ => Response::Rejected(Rejection::Overloaded),
         };
         let is_revoked = |known: &Option<CredentialSnapshot>| {
@@ -555,12 +582,12 @@ mod tests {
             () = reader.run(send_request) => unreachable!("it never returns"),
             known = access.known.wait_for(is_revoked) => drop(known.unwrap()),
         }
-        assert!(access.of_token(&token).is_ok());
+        assert!(access.credential_for_token(&token).is_ok());
     }
 
     /// A node loses its quorum after it has read the credentials.
     #[tokio::test]
-    async fn a_node_without_a_quorum_does_not_reject_new_tokens_for_good() {
+    async fn unknown_token_is_retryable_without_a_quorum() {
         let (table, _) = table_with(1);
         let (_, new) = table_with(2);
         let (reader, mut access) = CredentialCache::new(None);
@@ -568,15 +595,15 @@ mod tests {
         let send_request = async |_: Header, _| {
             reads.set(reads.get() + 1);
             match reads.get() {
-                1 => found(&table),
+                1 => response_with(&table),
                 _ => Response::Rejected(Rejection::Overloaded),
             }
         };
         let changes = async {
             access.known.changed().await.unwrap();
-            assert_eq!(access.of_token(&new), Err(AuthError::Unknown));
+            assert_eq!(access.credential_for_token(&new), Err(AuthError::Unknown));
             access.known.changed().await.unwrap();
-            assert_eq!(access.of_token(&new), Err(AuthError::NotLoaded));
+            assert_eq!(access.credential_for_token(&new), Err(AuthError::NotLoaded));
         };
         tokio::select! {
             () = reader.run(send_request) => unreachable!("it never returns"),
@@ -587,21 +614,21 @@ mod tests {
     /// Clients can use a credential as soon as it is created.
     #[tokio::test]
     #[ignore = "asserts latency"]
-    async fn a_node_looks_for_an_unknown_token_at_once() {
+    async fn unknown_token_triggers_an_immediate_refresh() {
         let (mut table, old) = table_with(1);
         let (new_table, new) = table_with(2);
         let (reader, access) = CredentialCache::new(None);
         let stored = std::cell::RefCell::new(table.clone());
-        let send_request = async |_: Header, _| found(&stored.borrow());
+        let send_request = async |_: Header, _| response_with(&stored.borrow());
         let client = async {
             access.known.clone().changed().await.unwrap();
-            assert!(access.of_token(&old).is_ok());
-            assert_eq!(access.of_token(&new), Err(AuthError::Unknown));
+            assert!(access.credential_for_token(&old).is_ok());
+            assert_eq!(access.credential_for_token(&new), Err(AuthError::Unknown));
             table.merge(new_table);
             stored.replace(table);
             let began = Instant::now();
             access.refresh().await;
-            assert!(access.of_token(&new).is_ok());
+            assert!(access.credential_for_token(&new).is_ok());
             assert!(began.elapsed() < REFRESH_INTERVAL / 2);
         };
         tokio::select! {
@@ -611,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_that_cannot_be_saved_are_not_used_later() {
+    fn failed_save_deletes_the_stale_credentials_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(FILE);
         assert!(save(&file, &table_with(1).0.encode()));

@@ -49,7 +49,8 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Asks the node. `origin` is `None` if the node itself asks.
+    /// Submits a request to the driver, and waits for the response. `origin` is `None` for the
+    /// node's internal requests.
     pub(crate) async fn submit(
         &self,
         header: Header,
@@ -58,7 +59,7 @@ impl LocalNode {
     ) -> Response {
         let is_exempt = origin.is_none() || matches!(request, Request::Status);
         let Some(slot) = self.events.reserve_frontend_slot(is_exempt) else {
-            self.metrics.shed_early();
+            self.metrics.record_early_shed();
             return Response::Rejected(Rejection::Overloaded);
         };
         let read_only = !request.is_write();
@@ -99,7 +100,7 @@ impl Backend for LocalNode {
     }
 
     fn count_shed(&self) {
-        self.metrics.shed_early();
+        self.metrics.record_early_shed();
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -121,7 +122,7 @@ impl Backend for LocalNode {
     }
 
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
-        self.access.of_token(token)
+        self.access.credential_for_token(token)
     }
 
     fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
@@ -129,6 +130,6 @@ impl Backend for LocalNode {
     }
 
     fn responded(&self, status: u16) {
-        self.metrics.http.responded(status);
+        self.metrics.http.record_response(status);
     }
 }

@@ -1,8 +1,8 @@
 //! Scheduled backups.
 //!
-//! Every node with the setting `backup_location` takes part. [`Schedule`] decides when a node makes
-//! a backup. The first node of the layout begins first, and the next one half a minute later. If
-//! two nodes make a backup at the same time after all, the one that is complete first counts.
+//! Every node with a `backup_location` participates, and [`Schedule`] decides when a node takes a
+//! backup. Start times are staggered by 30 seconds per node, in layout order. If two nodes still
+//! take a backup concurrently, the first to complete wins.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,20 +18,20 @@ use tokio::sync::oneshot;
 use super::backend::LocalNode;
 use crate::config::BackupConfig;
 
-/// How much later each next node of the layout begins.
+/// The offset between the start times of consecutive nodes in the layout.
 const STAGGER: Duration = Duration::from_secs(30);
 
-/// How often a node looks for newer backups at most, and how long it waits after a failure.
+/// The maximum interval between checks for newer backups, and the retry delay after a failure.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// How long a node waits for the file system when it opens the destination.
+/// The timeout for opening the backup location.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause before a node asks itself for the layout again, if it is in none yet.
+/// How often a node that has not joined yet checks whether it is in the layout.
 const START_PAUSE: Duration = Duration::from_secs(1);
 
 impl BackupConfig {
-    /// As [`BackupConfig::open`], but ends in time even if the file system hangs.
+    /// Like [`BackupConfig::open`], but times out if the file system hangs.
     async fn open_with_timeout(&self) -> Result<Repository, Error> {
         let config = self.clone();
         let opened = tokio::task::spawn_blocking(move || config.open());
@@ -53,18 +53,19 @@ pub(crate) struct BackupReport(Arc<Mutex<Option<TimestampedStatus>>>);
 #[derive(Clone, Debug, Default)]
 struct TimestampedStatus {
     status: BackupStatus,
-    /// How long ago the latest backup began, at this moment.
+    /// The age of the latest backup, and when that age was measured.
     age: Option<(Duration, Instant)>,
-    /// The number of buckets that the latest backup lacks.
+    /// The number of buckets missing from the latest backup.
     missing_buckets: u64,
 }
 
 impl BackupReport {
-    /// The time of the latest backup follows from its age. So it is right even if the clock of the
-    /// node that made the backup was not, or if the clock of this node is changed later.
+    /// Returns the current status. The time of the latest backup is derived from its age, so it is
+    /// correct even if the node that took the backup had a wrong clock, or this node's clock
+    /// changes later.
     pub(crate) fn get(&self) -> Option<BackupStatus> {
         let TimestampedStatus { status, age, .. } = self.lock().clone()?;
-        let age = age.map(|(age, at)| age + at.elapsed());
+        let age = age.map(|(age, measured_at)| age + measured_at.elapsed());
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let began = now
             .unwrap_or_default()
@@ -75,7 +76,7 @@ impl BackupReport {
         })
     }
 
-    /// The number of buckets that the latest backup lacks.
+    /// Returns the number of buckets missing from the latest backup.
     pub(crate) fn missing_buckets(&self) -> u64 {
         self.lock()
             .as_ref()
@@ -90,19 +91,19 @@ impl BackupReport {
         change(&mut self.lock().get_or_insert_default().status);
     }
 
-    /// Reports what the schedule knows about the backups.
-    fn show(&self, schedule: &Schedule, repository: &Repository) {
+    /// Copies the schedule's view of the latest backup into the status.
+    fn update_from_schedule(&self, schedule: &Schedule, repository: &Repository) {
         let age = schedule.age(repository).map(|age| (age, Instant::now()));
-        let mut known = self.lock();
-        let known = known.get_or_insert_default();
+        let mut guard = self.lock();
+        let known = guard.get_or_insert_default();
         known.age = age;
         known.missing_buckets = schedule.missing_buckets().len() as u64;
         known.status.warning = schedule.warning(repository);
     }
 }
 
-/// Makes backups until the future is dropped. They have a thread of their own, because they
-/// compress and encrypt. The node's own thread must not wait for that.
+/// Takes scheduled backups until the future is dropped. Backups run on a dedicated thread, so that
+/// compression and encryption do not block the node's event loop.
 pub(crate) async fn run(
     config: Option<BackupConfig>,
     node: LocalNode,
@@ -114,19 +115,21 @@ pub(crate) async fn run(
     };
     report.update(|status| status.interval_s = config.interval.as_secs());
     let (_running, stopped) = oneshot::channel::<()>();
-    let body = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = { runtime }.enable_all().build();
-        let runtime = runtime.expect("failed to create backup runtime");
-        runtime.block_on(async {
-            tokio::select! {
-                _ = stopped => {}
-                () = back_up_on_schedule(&config, &node, me, &report) => {}
-            }
-        });
-    };
-    let thread = std::thread::Builder::new().name("backups".to_owned());
-    thread.spawn(body).expect("failed to spawn backup thread");
+    std::thread::Builder::new()
+        .name("backups".to_owned())
+        .spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("failed to create backup runtime");
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = stopped => {}
+                    () = back_up_on_schedule(&config, &node, me, &report) => {}
+                }
+            });
+        })
+        .expect("failed to spawn backup thread");
     // `_running` is dropped together with this future, and ends the thread.
     std::future::pending().await
 }
@@ -145,12 +148,12 @@ async fn back_up_on_schedule(
             tokio::time::sleep(START_PAUSE).await;
             continue;
         };
-        let own = LocalClient {
+        let transport = LocalClient {
             node: node.clone(),
             me,
             layout,
         };
-        let client = Client::in_process(Arc::new(own));
+        let client = Client::in_process(Arc::new(transport));
         let pause = match back_up_if_due(config, &mut schedule, &client, me, report).await {
             Ok(pause) => pause,
             Err(error) => {
@@ -166,7 +169,7 @@ async fn back_up_on_schedule(
     }
 }
 
-/// Makes a backup if one is due on this node. Returns how long to wait before the next look.
+/// Takes a backup if one is due on this node. Returns the delay until the next check.
 async fn back_up_if_due(
     config: &BackupConfig,
     schedule: &mut Schedule,
@@ -177,16 +180,15 @@ async fn back_up_if_due(
     let repository = config.open_with_timeout().await?;
     let layout = client.layout();
     let cluster = layout.cluster().to_string();
-    let nodes = layout.nodes().iter();
-    let rank = nodes.filter(|node| node.id < me).count() as u32;
+    let rank = layout.nodes().iter().filter(|node| node.id < me).count() as u32;
     let next = schedule.poll(&repository, &cluster, STAGGER * rank).await?;
-    report.show(schedule, &repository);
+    report.update_from_schedule(schedule, &repository);
     match next {
         ScheduleDecision::Wait(pause) => {
             report.update(|status| status.error = None);
             return Ok(pause.min(POLL_INTERVAL_MAX));
         }
-        // If the last attempt has failed, its error stays until there is a backup.
+        // Keep reporting the last attempt's error until a backup completes.
         ScheduleDecision::InProgress(pause) => return Ok(pause),
         ScheduleDecision::Start => {}
     }
@@ -198,10 +200,11 @@ async fn back_up_if_due(
     let created = schedule.back_up(client, &repository, options).await;
     report.update(|status| status.running = false);
     let created = created?;
-    report.show(schedule, &repository);
+    report.update_from_schedule(schedule, &repository);
     report.update(|status| status.error = None);
     let backup = &created.manifest;
-    let (keys, uploaded) = (backup.keys(), backup.uploaded);
+    let keys = backup.keys();
+    let uploaded = backup.uploaded;
     let partial = backup.is_partial();
     let to = config.redacted_location();
     tracing::info!(to, keys, uploaded, partial, "backup completed");
@@ -230,12 +233,13 @@ async fn own_layout(node: &LocalNode) -> Option<Layout> {
     }
 }
 
-/// This node, as a client in its own process sees it. It passes requests on to the other nodes.
+/// An in-process client transport that sends every request to this node, which forwards it as
+/// needed.
 #[derive(Debug)]
 struct LocalClient {
     node: LocalNode,
     me: NodeId,
-    /// The layout at the start.
+    /// The layout when this transport was created.
     layout: Layout,
 }
 

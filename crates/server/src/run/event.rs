@@ -39,7 +39,7 @@ pub(crate) struct HostSample {
     pub(crate) used_bytes: u64,
     /// The free bytes on the file system that this process may use. `None` if unknown.
     pub(crate) free_bytes: Option<u64>,
-    /// The number of bytes that must stay free.
+    /// The minimum free space, in bytes.
     pub(crate) reserve_bytes: u64,
 }
 
@@ -56,16 +56,16 @@ impl HostSample {
 pub(crate) enum Event {
     /// The storage's committer reports progress or a failure.
     Commit(CommitEvent),
-    /// The storage has read rows for which the core waits.
+    /// Storage has prefetched rows that the core is waiting for.
     Prefetched,
-    /// A frontend has a request for an HTTP or Redis client, or the node itself has one.
+    /// A request from an HTTP or Redis client, or an internal request from the node itself.
     Frontend(Box<FrontendRequest>),
     /// A dialled node has rejected this node as revoked.
     RejectedAsRevoked,
     /// A connection was opened.
     Opened(ConnectionId, Direction, Sender),
-    /// Frames arrived on a connection at the given time. Dropping the permit frees their room in
-    /// the queue.
+    /// Frames arrived on a connection at the given time. Dropping the permit releases their share
+    /// of the queue's byte limit.
     Frames(ConnectionId, Vec<Bytes>, Instant, OwnedSemaphorePermit),
     /// A connection was closed.
     Closed(ConnectionId, CloseReason),
@@ -79,15 +79,15 @@ pub(crate) enum Event {
     HostSample(HostSample),
     /// The certificate files may have changed.
     Reload,
-    /// The node must finish its pending requests and open its database again.
+    /// The node must drain its pending requests and reopen its database.
     Reopen,
-    /// The node must finish its pending requests and end.
+    /// The node must drain its pending requests and exit.
     Stop,
 }
 
 impl Event {
-    /// When a request or a message has arrived.
-    pub(crate) fn arrived(&self) -> Option<Instant> {
+    /// Returns when a request or message arrived, or `None` for other events.
+    pub(crate) fn arrival_time(&self) -> Option<Instant> {
         match self {
             Event::Frontend(request) => Some(request.since),
             Event::Frames(_, _, since, _) => Some(*since),
@@ -167,13 +167,17 @@ impl EventSender {
         let since = Instant::now();
         let bytes: usize = frames.iter().map(Bytes::len).sum();
         let share = bytes.clamp(1, self.room_max as usize) as u32;
-        let room = self.room.clone().acquire_many_owned(share).await;
-        let room = room.expect("this semaphore is never closed");
+        let room = self
+            .room
+            .clone()
+            .acquire_many_owned(share)
+            .await
+            .expect("this semaphore is never closed");
         self.push(Event::Frames(id, frames, since, room))
     }
 
-    /// Reserves a place for one more frontend request. `None` if too many are waiting. An exempt
-    /// request always gets a place.
+    /// Reserves a queue slot for a frontend request, or returns `None` if too many are waiting. An
+    /// exempt request always gets a slot.
     pub(crate) fn reserve_frontend_slot(&self, is_exempt: bool) -> Option<FrontendSlot> {
         let slot = FrontendSlot(self.frontend_waiting.clone());
         let before = self.frontend_waiting.fetch_add(1, Ordering::Relaxed);

@@ -12,21 +12,21 @@ use tokio::task::JoinHandle;
 
 use super::start_error::StartError;
 use crate::config::FrontendConfig;
-use crate::host::addresses::bindable;
+use crate::host::addresses::with_ipv4_fallback;
 use crate::observe::metrics::FrontendStats;
 
 /// How often the node checks whether the files of its HTTPS certificate were replaced.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The maximum number of connections to the address for administrators. The limit is separate, so
-/// that clients cannot shut out an administrator.
+/// The connection limit of the admin listener. It is separate from the client limit, so that
+/// clients cannot lock out an administrator.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
 
 /// The sockets on which a node listens for HTTP and for Redis clients.
 #[derive(Debug)]
 pub(crate) struct Listeners {
     clients: Listener,
-    /// `None` if the other one serves administrators too.
+    /// `None` if `clients` also serves the admin API.
     admin: Option<Listener>,
     /// For Redis clients, if they are served.
     redis: Option<Listener>,
@@ -34,7 +34,9 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) fn bind(config: &FrontendConfig) -> Result<Listeners, StartError> {
-        let listen_if_set = |at: Option<SocketAddr>| at.map(|at| listen(at, config)).transpose();
+        let listen_if_set = |address: Option<SocketAddr>| {
+            address.map(|address| listen(address, config)).transpose()
+        };
         Ok(Listeners {
             clients: listen(config.listen, config)?,
             admin: listen_if_set(config.admin_listen)?,
@@ -66,7 +68,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, StartError> {
-    let address = bindable(address);
+    let address = with_ipv4_fallback(address);
     let bound = bind(address);
     let mut listener = Listener::from(bound.map_err(|source| StartError::Tcp { address, source })?);
     if config.adds_ipv6_loopback
@@ -85,14 +87,14 @@ fn listen(address: SocketAddr, config: &FrontendConfig) -> Result<Listener, Star
     Ok(listener)
 }
 
-/// Serves HTTP and Redis clients in a task of its own until `closes` is true.
+/// Spawns a task that serves HTTP and Redis clients until `shutdown` becomes true.
 pub(crate) fn spawn(
     listeners: Listeners,
     config: &FrontendConfig,
     tls: Option<Arc<ServerTls>>,
     backend: Arc<dyn Backend>,
     stats: &FrontendStats,
-    closes: watch::Receiver<bool>,
+    shutdown: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
     let Listeners {
         clients,
@@ -102,10 +104,10 @@ pub(crate) fn spawn(
     // A certificate is rarely valid for a loopback address.
     let tls_at = |address: Option<SocketAddr>| {
         let is_local = address.is_some_and(|address| address.ip().is_loopback());
-        tls.clone().filter(|_| !is_local)
+        if is_local { None } else { tls.clone() }
     };
     let redis = redis.map(|listener| {
-        let mut closes = closes.clone();
+        let mut shutdown = shutdown.clone();
         quorate_gateway::serve_redis(
             listener,
             tls_at(config.redis_listen),
@@ -114,7 +116,7 @@ pub(crate) fn spawn(
             config.access.clone(),
             Arc::clone(&stats.redis),
             async move {
-                let _ = closes.wait_for(|closes| *closes).await;
+                let _ = shutdown.wait_for(|shutdown| *shutdown).await;
             },
         )
     });
@@ -123,10 +125,10 @@ pub(crate) fn spawn(
             routes,
             ..config.access.clone()
         };
-        let mut closes = closes.clone();
+        let mut shutdown = shutdown.clone();
         let closed = async move {
-            // An error means that the node has ended.
-            let _ = closes.wait_for(|closes| *closes).await;
+            // An error means that the node has exited.
+            let _ = shutdown.wait_for(|shutdown| *shutdown).await;
         };
         let router = quorate_gateway::router(Arc::clone(&backend), limits.clone(), access);
         let stats = Arc::clone(&stats.http);
@@ -175,14 +177,16 @@ pub(crate) async fn keep_certificate_current(
         let _ = tokio::time::timeout(CHECK_INTERVAL, check.notified()).await;
         let reloading = Arc::clone(&tls);
         // The disk may be slow, and this thread serves the whole node.
-        let reloaded = tokio::task::spawn_blocking(move || reloading.reload()).await;
-        let reloaded =
-            reloaded.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let reloaded = tokio::task::spawn_blocking(move || reloading.reload())
+            .await
+            .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         if let Ok(true) = reloaded {
             tracing::info!(node, "reloaded HTTPS certificate");
         }
         let error = reloaded.err();
-        if let Some(why) = error.as_ref().filter(|_| error != last_error) {
+        if let Some(why) = &error
+            && error != last_error
+        {
             tracing::warn!(
                 node,
                 why,

@@ -1,4 +1,4 @@
-//! Measures the disk space. The node gets the results once a second.
+//! Measures disk usage and free space, and reports them to the node once a second.
 //!
 //! The results need not be exact, because the node reacts long before the disk is full.
 
@@ -9,15 +9,15 @@ use std::time::Duration;
 use super::event::{Event, EventSender, HostSample};
 use crate::config::DiskReserve;
 
-/// The time between two measurements. The disk reserve must be large enough for all writes that the
-/// disk can take in this time.
+/// The interval between measurements. The disk reserve must exceed what the disk can write in this
+/// time.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The node gets one of this many measurements, and the one that finds the disk nearly full.
+/// Only one in this many measurements is reported, plus the first that finds the disk nearly full.
 const SAMPLES_PER_REPORT: u32 = 10;
 
-/// The disk space of the files below a directory, as `du` counts it. Skips what cannot be read,
-/// because compactions delete files meanwhile.
+/// Returns the disk usage of a directory tree, as `du` counts it. Skips unreadable entries, because
+/// compactions may delete files concurrently.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -27,12 +27,12 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Takes one measurement, and adds the last result of [`used_bytes`].
-pub(crate) fn take(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSample {
+/// Measures the free space. `used_bytes` is the latest result of [`used_bytes`].
+pub(crate) fn measure(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSample {
     let (free_bytes, reserve_bytes) = match rustix::fs::statvfs(dir) {
         Ok(found) => (
             Some(found.f_bavail.saturating_mul(found.f_frsize)),
-            reserve.bytes_of(found.f_blocks.saturating_mul(found.f_frsize)),
+            reserve.bytes_for(found.f_blocks.saturating_mul(found.f_frsize)),
         ),
         Err(error) => {
             tracing::debug!(dir = %dir.display(), %error, "failed to read free disk space");
@@ -51,8 +51,8 @@ pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, event
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut was_full = false;
-    // A large node has thousands of files. The reports do not wait for the thread that adds them
-    // up.
+    // A large node has thousands of files, so their sizes are summed on another thread, without
+    // delaying the reports.
     let mut measuring = tokio::task::JoinSet::new();
     for count in (0..SAMPLES_PER_REPORT).cycle() {
         interval.tick().await;
@@ -63,7 +63,7 @@ pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, event
             let dir = dir.clone();
             measuring.spawn_blocking(move || used_bytes(&dir));
         }
-        let sample = take(&dir, reserve, used);
+        let sample = measure(&dir, reserve, used);
         if count == 0 || (sample.is_nearly_full() && !was_full) {
             was_full = sample.is_nearly_full();
             events.push(Event::HostSample(sample));

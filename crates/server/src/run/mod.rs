@@ -1,9 +1,11 @@
 //! Runs nodes and gateways.
 //!
-//! - `node` starts and stops one node, `nodes` several, and `standalone_gateway` a gateway alone.
+//! - `node` starts and stops one node, `nodes` several, and `standalone_gateway` a stateless
+//!   gateway.
 //! - `driver` is the event loop, and `event` its queue.
 //! - `peers`, `frontends` with `backend`, and `host_sample` fill the queue.
-//! - `data_dir` opens the storage. `access` keeps the credentials, and `backups` makes backups.
+//! - `data_dir` opens the storage, `access` caches the credentials, and `backups` runs scheduled
+//!   backups.
 
 mod access;
 mod backend;

@@ -42,7 +42,7 @@ use super::start_error::StartError;
 use super::supervision::{propagate_panics, supervise};
 use crate::config::{NodeConfig, ValidatedConfig};
 use crate::feature_levels::feature_levels;
-use crate::host::addresses::bindable;
+use crate::host::addresses::with_ipv4_fallback;
 use crate::host::machine;
 use crate::host::open_files::{self, FileDescriptorLimits};
 use crate::host::start_marker::StartMarker;
@@ -54,20 +54,19 @@ use crate::observe::telemetry;
 /// overloaded node has too little time for rejections.
 const TASKS_PER_TICK: u32 = 1024;
 
-/// How long this node waits for its peers to receive the last responses, after all requests are
-/// done.
+/// How long a stopping node waits for its peers to receive the last responses.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// How long this node waits for the gateway to end. This includes the half second in which the
-/// gateway keeps idle connections open.
+/// How long a stopping node waits for the gateway to shut down. This includes the half second for
+/// which the gateway keeps idle connections open.
 const GATEWAY_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The failure of a node that ended without having been asked to.
+/// The error of a node that exited without a stop request.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct NodeFailure(pub String);
 
-/// A node that runs on its own thread. Dropping it stops the node and waits until it has ended.
+/// A node that runs on its own thread. Dropping it stops the node and waits for it to exit.
 #[derive(Debug)]
 pub struct RunningNode {
     name: String,
@@ -88,11 +87,11 @@ struct ListenAddresses {
 }
 
 impl RunningNode {
-    /// Starts a node: checks the configuration, opens the data directory and both ports, and begins
-    /// to serve. All of this is done when the function returns. The node may not be connected with
-    /// a majority of its region's nodes yet; `/readyz` and `quorate ready` report that.
+    /// Starts a node: validates the configuration, opens the data directory, binds the ports, and
+    /// begins to serve. On return, the node may not be connected to a majority of its region yet;
+    /// `/readyz` and `quorate ready` report when it is.
     ///
-    /// Raises the process's limit of open files as far as possible.
+    /// Raises the process's open file limit as far as possible.
     ///
     /// # Errors
     ///
@@ -106,7 +105,8 @@ impl RunningNode {
         let files = FileDescriptorLimits::of(limit, nodes);
         let connections_max = &mut config.frontends.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
-        let (name, has_neighbours) = (config.name.clone(), nodes > 1);
+        let name = config.name.clone();
+        let has_colocated_nodes = nodes > 1;
         let configured = ListenAddresses {
             quic: config.quic_listen,
             http: config.frontends.listen,
@@ -116,31 +116,31 @@ impl RunningNode {
         let (report, started) = sync_channel(1);
         let (end, ended) = watch::channel(None);
         let own_events = events.clone();
-        let body = move || {
-            let result = run(config, own_events, queue, &report);
-            end.send_replace(Some(result.map_err(|error| {
-                let failure = NodeFailure(error.to_string());
-                // If the start was already reported, the caller does not receive this.
-                let _ = report.try_send(Err(error));
-                failure
-            })));
-        };
         let thread = std::thread::Builder::new()
             .name(name.clone())
-            .spawn(body)
+            .spawn(move || {
+                let result = run(config, own_events, queue, &report);
+                end.send_replace(Some(result.map_err(|error| {
+                    let failure = NodeFailure(error.to_string());
+                    // If the start was already reported, the caller does not receive this.
+                    let _ = report.try_send(Err(error));
+                    failure
+                })));
+            })
             .map_err(|error| StartError::Internal(error.to_string()))?;
-        let reported = started.recv();
-        let reported = reported.unwrap_or_else(|_| {
+        let reported = started.recv().unwrap_or_else(|_| {
             Err(StartError::Internal(
                 "node thread exited during startup".into(),
             ))
         });
         let (addresses, start_error) = match reported {
             Ok(addresses) => (addresses, None),
-            Err(error) if should_retry(&error, true, has_neighbours) => (configured, Some(error)),
+            Err(error) if should_retry(&error, true, has_colocated_nodes) => {
+                (configured, Some(error))
+            }
             Err(error) => {
-                // The thread is about to end. Wait for it, because only then its resources are
-                // free.
+                // The thread is about to exit. Join it, so that its resources are released on
+                // return.
                 let _ = thread.join();
                 return Err(error);
             }
@@ -179,8 +179,8 @@ impl RunningNode {
         self.addresses.quic
     }
 
-    /// Asks the node to accept no more requests, finish the pending ones, and end. Does not wait
-    /// for it.
+    /// Starts a graceful shutdown: the node stops accepting requests, finishes the pending ones,
+    /// and exits. Does not block.
     pub fn request_stop(&self) {
         self.events.push(Event::Stop);
     }
@@ -191,23 +191,23 @@ impl RunningNode {
         self.events.push(Event::Reload);
     }
 
-    /// Asks the node to stop, and blocks until it has ended. That takes as long as the pending
-    /// requests, at most 7 seconds, plus the time to close the database.
+    /// Stops the node, and blocks until it has exited. That takes up to 7 seconds for pending
+    /// requests, plus the time to close the database.
     ///
     /// # Errors
     ///
-    /// [`NodeFailure`] if the node had already ended for another reason.
+    /// [`NodeFailure`] if the node had already failed.
     pub fn stop(mut self) -> Result<(), NodeFailure> {
-        self.end();
+        self.stop_and_join();
         self.ended.borrow().clone().unwrap_or(Ok(()))
     }
 
-    /// Waits until the node has ended for any reason. Cancelling this future loses nothing, and the
-    /// function can be called again.
+    /// Waits until the node exits for any reason. This method is cancel safe, and can be called
+    /// again.
     ///
     /// # Errors
     ///
-    /// [`NodeFailure`] if the node ended without having been asked to.
+    /// [`NodeFailure`] if the node exited without a stop request.
     pub async fn wait(&mut self) -> Result<(), NodeFailure> {
         match self.ended.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Ok(())),
@@ -215,10 +215,10 @@ impl RunningNode {
         }
     }
 
-    fn end(&mut self) {
+    fn stop_and_join(&mut self) {
         self.request_stop();
         if let Some(thread) = self.thread.take() {
-            // Panics of the thread were caught and reported there.
+            // The thread catches and reports its own panics.
             let _ = thread.join();
         }
     }
@@ -226,7 +226,7 @@ impl RunningNode {
 
 impl Drop for RunningNode {
     fn drop(&mut self) {
-        self.end();
+        self.stop_and_join();
     }
 }
 
@@ -245,12 +245,21 @@ fn run(
     let mut checked = None;
     let mut is_first = true;
     loop {
-        let ended = check(&config, checked.take()).and_then(|now| {
-            let now: &ValidatedConfig = checked.insert(now);
-            let once = || run_once(now, &events, &mut queue, report, &mut started, backoff);
-            catch_unwind(AssertUnwindSafe(once)).unwrap_or_else(|panic| {
+        let ended = revalidate_config(&config, checked.take()).and_then(|validated| {
+            let validated: &ValidatedConfig = checked.insert(validated);
+            catch_unwind(AssertUnwindSafe(|| {
+                run_once(
+                    validated,
+                    &events,
+                    &mut queue,
+                    report,
+                    &mut started,
+                    backoff,
+                )
+            }))
+            .unwrap_or_else(|panic| {
                 let error = StartError::Panic(panic_message(&*panic));
-                tracing::error!(node = now.config.name, "{error}");
+                tracing::error!(node = validated.config.name, "{error}");
                 Err(error)
             })
         });
@@ -260,14 +269,15 @@ fn run(
             Ok(reopens) if is_stopped || !reopens => return Ok(()),
             Ok(_) => {}
             Err(error) if should_retry(&error, is_first, colocated_nodes.is_some()) => {
-                let (node, wait) = (&config.name, backoff.delay());
+                let node = &config.name;
+                let wait = backoff.delay();
                 tracing::error!(node, %error, ?wait, "node failed; retrying");
                 if let Some(colocated_nodes) = &colocated_nodes {
-                    colocated_nodes.failed(node, error.to_string());
+                    colocated_nodes.mark_failed(node, error.to_string());
                 }
                 // Only the first start has a receiver.
                 let _ = report.try_send(Err(error));
-                if is_stopped || reopening::is_stopped_within(&mut queue, wait) {
+                if is_stopped || reopening::wait_for_stop(&mut queue, wait) {
                     return Ok(());
                 }
             }
@@ -276,7 +286,7 @@ fn run(
         is_first = false;
         backoff = backoff.next_backoff();
         if let Some(ListenAddresses { quic, http, redis }) = started {
-            // Keep the ports at which others know this node, even if the system had chosen them.
+            // Reuse the ports that others already know, even if the system originally chose them.
             config.quic_listen.set_port(quic.port());
             config.frontends.listen.set_port(http.port());
             config.frontends.redis_listen = redis;
@@ -286,14 +296,14 @@ fn run(
 
 /// Reloads the files named in the configuration, which may have changed since the last start, for
 /// example by a certificate renewal. On failure, the node keeps the previous contents.
-fn check(
+fn revalidate_config(
     config: &NodeConfig,
     before: Option<ValidatedConfig>,
 ) -> Result<ValidatedConfig, StartError> {
     match (config.check(), before) {
         (Err(error), Some(before)) => {
             tracing::warn!(%error, "failed to reload configuration; keeping the previous one");
-            // It has the ports of the first start.
+            // Use the current `config`, which has the ports bound at the first start.
             let mut config = config.clone();
             config.frontends.set_default_memory(before.sizes.http);
             Ok(ValidatedConfig { config, ..before })
@@ -302,19 +312,19 @@ fn check(
     }
 }
 
-/// Whether the node tries to start again after this error. If not, its process ends.
+/// Whether the node should try to start again after this error. Otherwise its process exits.
 ///
 /// Colocated nodes keep running: a node with a corrupt file must not stop them. But an invocation
 /// error on the first start is reported to the caller.
-fn should_retry(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
+fn should_retry(error: &StartError, is_first: bool, has_colocated_nodes: bool) -> bool {
     use StartError::{Internal, Open, OpenFiles, Quic, Tcp};
-    // For example, a port is occupied.
-    let is_of_process = matches!(error, Quic(_) | Tcp { .. } | Internal(_));
+    // Errors of the process rather than of the node's files, such as an occupied port.
+    let is_process_error = matches!(error, Quic(_) | Tcp { .. } | Internal(_));
     if is_first {
         let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
-        has_neighbours && !is_of_process && !is_in_use
+        has_colocated_nodes && !is_process_error && !is_in_use
     } else {
-        has_neighbours || is_of_process || quorate_rocks::is_transient(&error.to_string())
+        has_colocated_nodes || is_process_error || quorate_rocks::is_transient(&error.to_string())
     }
 }
 
@@ -348,9 +358,9 @@ fn run_once(
     .map_err(|reason| load_error(checked, reason))?;
     runtime.block_on(async {
         let config = &checked.config;
-        let address = bindable(config.quic_listen);
-        let tuning = tuning(checked);
-        let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
+        let address = with_ipv4_fallback(config.quic_listen);
+        let settings = transport_settings(checked);
+        let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, settings)?;
         endpoint.on_handshake_failure(quorate_access::audit::handshake_failed);
         let listeners = Listeners::bind(&config.frontends)?;
         let addresses = ListenAddresses {
@@ -358,11 +368,11 @@ fn run_once(
             http: listeners.local_addr().map_err(|e| internal(&e))?,
             redis: listeners.redis_addr().map_err(|e| internal(&e))?,
         };
-        announce(checked, addresses);
+        log_started(checked, addresses);
         let _ = report.try_send(Ok(addresses));
         *started = Some(addresses);
         if let Some(colocated_nodes) = &config.colocated_nodes {
-            colocated_nodes.started(&config.name);
+            colocated_nodes.mark_started(&config.name);
         }
         let sockets = Sockets {
             endpoint,
@@ -382,8 +392,8 @@ fn run_once(
 fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config {
     let ValidatedConfig { config, sizes, .. } = checked;
     let responses = config.frontends.limits.response_memory_max();
-    let usual = Limits::default();
-    let interval = |usual| config.test_interval.unwrap_or(usual);
+    let defaults = Limits::default();
+    let interval = |default| config.test_interval.unwrap_or(default);
     Config {
         me: checked.id,
         feature_levels: feature_levels(),
@@ -398,8 +408,7 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
             record_bytes_max: record_bytes_max(config.value_bytes_max),
             requests_max: ResourcePool::with_reserve(config.requests_max),
-            // The frontends' responses have a limit of their own, so clients that read slowly do
-            // not block other requests.
+            // Frontend responses have their own limit, so slow readers do not block other requests.
             requests_bytes_max: ResourcePool::with_reserve(
                 sizes.requests.saturating_add(responses),
             ),
@@ -409,14 +418,14 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
             record_cache_bytes: sizes.record_cache,
             hedge_percent: config.hedge_percent as u32,
             background_bytes_per_second: config.background_bytes_per_second as u64,
-            anti_entropy_interval: interval(usual.anti_entropy_interval),
-            scrub_interval: interval(usual.scrub_interval),
-            tombstone_gc_interval: interval(usual.tombstone_gc_interval),
-            deferral_max: interval(usual.deferral_max),
+            anti_entropy_interval: interval(defaults.anti_entropy_interval),
+            scrub_interval: interval(defaults.scrub_interval),
+            tombstone_gc_interval: interval(defaults.tombstone_gc_interval),
+            deferral_max: interval(defaults.deferral_max),
             anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             stream_bytes_per_second: config.stream_bytes_per_second as u64,
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
-            ..usual
+            ..defaults
         },
         maintenance: true,
         is_founder: StartMarker::read(&config.data_dir) == Some(StartMarker::Init),
@@ -424,7 +433,7 @@ fn core_config(checked: &ValidatedConfig, loss: Option<DataLossCause>) -> Config
     }
 }
 
-/// The gossip state machine, with the description of this node that other nodes get.
+/// Creates the gossip state machine, with the identity that this node advertises.
 fn new_gossip(checked: &ValidatedConfig, generation: u64) -> Gossip {
     let ValidatedConfig { config, own, .. } = checked;
     let identity = quorate_gossip::Identity {
@@ -437,8 +446,9 @@ fn new_gossip(checked: &ValidatedConfig, generation: u64) -> Gossip {
     Gossip::new(identity, rand::rng().next_u64())
 }
 
-/// The tuning of the node's endpoint. The driver sets the timers, because they follow the layouts.
-fn tuning(checked: &ValidatedConfig) -> TransportSettings {
+/// Returns the settings of the QUIC endpoint. The driver sets the timers separately, because they
+/// depend on the layouts.
+fn transport_settings(checked: &ValidatedConfig) -> TransportSettings {
     let ValidatedConfig { config, sizes, .. } = checked;
     let default = TransportSettings::default();
     let max_frame = peer_frame_bytes_max(config.value_bytes_max);
@@ -455,7 +465,7 @@ fn tuning(checked: &ValidatedConfig) -> TransportSettings {
     }
 }
 
-fn announce(checked: &ValidatedConfig, addresses: ListenAddresses) {
+fn log_started(checked: &ValidatedConfig, addresses: ListenAddresses) {
     let ListenAddresses { quic, http, redis } = addresses;
     let ValidatedConfig { config, layout, .. } = checked;
     tracing::info!(
@@ -476,10 +486,10 @@ fn announce(checked: &ValidatedConfig, addresses: ListenAddresses) {
 /// The core of a node with its open database.
 struct Core {
     node: Node,
-    /// The counters of the database.
+    /// The storage engine's counters.
     counters: Arc<Counters>,
     marker: ShutdownMarker,
-    /// The pause before the database is reopened.
+    /// The backoff before reopening the database.
     backoff: ReopenBackoff,
 }
 
@@ -489,7 +499,7 @@ struct Sockets {
     listeners: Listeners,
 }
 
-/// Runs all tasks of a node until it is asked to stop, and shuts them down in order. Returns
+/// Runs all of a node's tasks until a stop is requested, then shuts them down in order. Returns
 /// whether the node stopped only to reopen its database.
 async fn serve(
     checked: &ValidatedConfig,
@@ -511,7 +521,7 @@ async fn serve(
     } = core;
     let config = &checked.config;
     let readiness = Readiness::new();
-    let tuning = tuning(checked);
+    let quic_settings = transport_settings(checked);
     let own = &checked.own;
     let traffic = FrontendStats::default();
     let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
@@ -538,7 +548,7 @@ async fn serve(
     let is_restored = marker.loss_cause() == Some(DataLossCause::Restored);
     let (access_reader, access) = CredentialCache::new(access::load(&config.data_dir, is_restored));
 
-    // If one of these tasks panics, the node ends.
+    // A panic in any of these tasks stops the node.
     let mut tasks = JoinSet::new();
     let (readers, mut new_readers) = unbounded_channel();
     let accept = links::accept(
@@ -551,10 +561,10 @@ async fn serve(
         readers,
     );
     let accepting = tasks.spawn(accept);
-    // The readers have a set of their own, because they must outlive the other tasks. They keep
+    // The readers are in a separate `JoinSet`, because they must outlive the other tasks and keep
     // their connections open until the peers have received the last responses.
     let mut reading = JoinSet::new();
-    let dialling = links::keep_all_dialled(
+    let dialling = links::maintain_connections(
         endpoint.clone(),
         events.clone(),
         redials,
@@ -597,11 +607,12 @@ async fn serve(
         local_info_updates,
         leave_receiver,
     ));
-    let (dir, reserve) = (config.data_dir.clone(), config.disk_reserve);
+    let dir = config.data_dir.clone();
+    let reserve = config.disk_reserve;
     // The first measurement must come before the first request. Otherwise the node could write to a
     // full disk, or return expired values.
     let used = host_sample::used_bytes(&dir);
-    events.push(Event::HostSample(host_sample::take(&dir, reserve, used)));
+    events.push(Event::HostSample(host_sample::measure(&dir, reserve, used)));
     tasks.spawn(host_sample::run(dir.clone(), reserve, used, events.clone()));
     let (failed, failed_receiver) = oneshot::channel();
     tasks.spawn(reopening::watch(
@@ -611,7 +622,7 @@ async fn serve(
         failed_receiver,
         events.clone(),
     ));
-    tasks.spawn(machine::save_nodes(
+    tasks.spawn(machine::save_node_count(
         config.data_dir.clone(),
         own.clone(),
         checked.nodes_on_machine,
@@ -629,7 +640,8 @@ async fn serve(
         experiments: config.experiments.clone(),
     };
     let backups = BackupReport::default();
-    let (schedule, reported) = (config.backups.clone(), backups.clone());
+    let schedule = config.backups.clone();
+    let reported = backups.clone();
     tasks.spawn(backups::run(
         schedule,
         backend.clone(),
@@ -639,7 +651,7 @@ async fn serve(
     let own_node = backend.clone();
     let send_request = async move |header, request| own_node.submit(header, request, None).await;
     tasks.spawn(access_reader.run(send_request));
-    let (close_frontends, closes) = watch::channel(false);
+    let (close_frontends, frontend_shutdown) = watch::channel(false);
     let tls = checked.tls.clone();
     let mut gateway = frontends::spawn(
         listeners,
@@ -647,7 +659,7 @@ async fn serve(
         tls,
         Arc::new(backend),
         &traffic,
-        closes,
+        frontend_shutdown,
     );
     let check_https = Arc::new(Notify::new());
     tasks.spawn(frontends::keep_certificate_current(
@@ -668,7 +680,7 @@ async fn serve(
         own: own.clone(),
         network: config.network,
         endpoint: endpoint.clone(),
-        queued_bytes_max: 2 * (tuning.max_queued + tuning.connection_window),
+        queued_bytes_max: 2 * (quic_settings.max_queued + quic_settings.connection_window),
         data_dir: config.data_dir.clone(),
         layout_file: config.layout.clone(),
         marker,
@@ -695,13 +707,15 @@ async fn serve(
         () = propagate_panics(&mut tasks) => unreachable!("supervisor never returns"),
         () = supervise(&mut new_readers, &mut reading) => unreachable!("supervisor never returns"),
     }
-    let mut reopens = driver.reopens();
+    let mut reopens = driver.is_reopening();
     tokio::select! {
         _ = tokio::time::timeout(GATEWAY_CLOSE_TIME_MAX, &mut gateway) => {}
-        () = reject(queue, &mut reopens) => unreachable!("the links hold the other end"),
+        () = reject_queued_requests(queue, &mut reopens) => {
+            unreachable!("the links hold the other end")
+        }
     }
     tasks.abort_all();
-    // Announce that this node leaves, so that the others need not detect it.
+    // Announce this node's departure, so that its peers need not wait for failure detection.
     let _ = leave.send(());
     gossip_task.await;
     driver.finish(CLOSE_TIME_MAX).await;
@@ -731,9 +745,9 @@ async fn serve(
     }
 }
 
-/// Rejects the frontend requests that are still queued after the driver has ended. Nothing was
-/// done for them. If the node is asked to stop in the meantime, it does not reopen its database.
-async fn reject(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
+/// Rejects the frontend requests that are still queued after the driver has exited. None of them
+/// had any effect. A stop request that arrives meanwhile clears `reopens`.
+async fn reject_queued_requests(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
     while let Some(event) = queue.recv().await {
         match event {
             Event::Frontend(request) => drop(

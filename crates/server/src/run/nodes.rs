@@ -1,4 +1,4 @@
-//! Several nodes in one process: those of a machine, or a whole cluster for trying it out.
+//! Runs several nodes in one process: all nodes of a machine, or a whole development cluster.
 
 use std::task::Poll;
 
@@ -14,7 +14,7 @@ pub struct NodeGroup {
     colocated_nodes: Option<ColocatedNodes>,
 }
 
-/// Why the nodes of a process did not start: the reason of one of them. No node is running then.
+/// The start error of one node in a group. No node is left running.
 #[derive(Debug, thiserror::Error)]
 #[error("{node}: {source}")]
 pub struct NodeStartError {
@@ -25,11 +25,11 @@ pub struct NodeStartError {
 }
 
 impl NodeGroup {
-    /// Starts all nodes in parallel, because a start mostly waits for the disk. They share the file
-    /// descriptors of the process.
+    /// Starts all nodes in parallel, because startup mostly waits for the disk. The nodes share the
+    /// process's file descriptors.
     ///
-    /// If the files of a node are missing or corrupt, the others run, and report it in their
-    /// status. The node tries again at least once a minute.
+    /// If one node's files are missing or corrupt, the others still run and report the failure in
+    /// their status. The failed node retries at least once a minute.
     ///
     /// # Errors
     ///
@@ -40,15 +40,15 @@ impl NodeGroup {
         for config in &mut configs {
             config.colocated_nodes = colocated_nodes.clone();
         }
-        let start = |config: NodeConfig| {
-            let node = config.name.clone();
-            let started = RunningNode::start(config);
-            started.map_err(|source| NodeStartError { node, source })
-        };
         let started: Vec<_> = std::thread::scope(|scope| {
-            let threads = configs.into_iter();
-            let threads: Vec<_> = threads
-                .map(|config| scope.spawn(move || start(config)))
+            let threads: Vec<_> = configs
+                .into_iter()
+                .map(|config| {
+                    scope.spawn(move || {
+                        let node = config.name.clone();
+                        RunningNode::start(config).map_err(|source| NodeStartError { node, source })
+                    })
+                })
                 .collect();
             threads
                 .into_iter()
@@ -74,8 +74,7 @@ impl NodeGroup {
         self.nodes.iter()
     }
 
-    /// Waits until any node has ended, and returns its name and how it ended. Cancelling this
-    /// future loses nothing.
+    /// Waits until any node exits, and returns its name and result. This method is cancel safe.
     pub async fn wait_for_any(&mut self) -> (String, Result<(), NodeFailure>) {
         let mut waiting: Vec<_> = self
             .nodes
@@ -91,11 +90,11 @@ impl NodeGroup {
         .await
     }
 
-    /// Waits until all nodes have ended.
+    /// Waits until all nodes have exited.
     ///
     /// # Errors
     ///
-    /// The first [`NodeFailure`] of a node that ended without having been asked to.
+    /// The first [`NodeFailure`] of a node that exited without a stop request.
     pub async fn wait_for_all(&mut self) -> Result<(), NodeFailure> {
         let mut result = Ok(());
         for node in &mut self.nodes {
@@ -104,7 +103,7 @@ impl NodeGroup {
         result
     }
 
-    /// Asks all nodes to stop. Does not wait for them.
+    /// Starts a graceful shutdown of all nodes, without waiting for them.
     pub fn request_stop(&self) {
         self.nodes.iter().for_each(RunningNode::request_stop);
     }
@@ -120,36 +119,35 @@ impl NodeGroup {
         Ok(())
     }
 
-    /// Stops the node with this name, and waits until it has ended. The node shuts down cleanly, so
-    /// the other nodes learn of it at once. Returns `false` if no such node is running.
+    /// Stops the named node, and waits for it to exit. The shutdown is clean, so its peers are
+    /// notified immediately. Returns `false` if no such node is running.
     ///
     /// # Errors
     ///
-    /// [`NodeFailure`] if the node had already ended for another reason.
+    /// [`NodeFailure`] if the node had already failed.
     pub fn stop_node(&mut self, name: &str) -> Result<bool, NodeFailure> {
         match self.nodes.iter().position(|node| node.name() == name) {
-            Some(at) => self.nodes.remove(at).stop().map(|()| true),
+            Some(index) => self.nodes.remove(index).stop().map(|()| true),
             None => Ok(false),
         }
     }
 
-    /// Stops all nodes, and waits until they have ended.
+    /// Stops all nodes, and waits for them to exit.
     ///
     /// # Errors
     ///
-    /// The first [`NodeFailure`] of a node that had already ended for another reason. All other
-    /// nodes are stopped nevertheless.
+    /// The first [`NodeFailure`] of a node that had already failed. All other nodes are still
+    /// stopped.
     pub fn stop(mut self) -> Result<(), NodeFailure> {
         self.request_stop();
-        let ends: Vec<_> = self.nodes.drain(..).map(RunningNode::stop).collect();
-        ends.into_iter().collect()
+        let results: Vec<_> = self.nodes.drain(..).map(RunningNode::stop).collect();
+        results.into_iter().collect()
     }
 }
 
 impl Drop for NodeGroup {
     fn drop(&mut self) {
-        // Ask all nodes at once. Otherwise each node would be asked only after the previous one has
-        // ended.
+        // Signal all nodes first, so that they shut down in parallel.
         self.request_stop();
     }
 }

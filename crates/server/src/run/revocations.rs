@@ -9,10 +9,10 @@ use quorate_trust::replace_file;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The file in the data directory.
+/// The file in the data directory that stores the revocation list.
 const FILE: &str = "REVOKED";
 
-/// The maximum number of entries. The list then has 3 MiB, and is sent on each node connection.
+/// The maximum number of entries. A full list takes 3 MiB, and is sent on every peer connection.
 const ENTRIES_MAX: usize = 50_000;
 
 /// The length of a token's hash. Client names are shorter.
@@ -22,8 +22,8 @@ const KEY_BYTES_MAX: usize = 64;
 /// could revoke all future generations of `cli`.
 const GENERATIONS_PER_REQUEST_MAX: u64 = 1 << 16;
 
-/// The file's content. The notices share the file with the list, so that an operator undoes a false
-/// revocation in one place.
+/// The contents of the file. The notices share the file with the list, so that an operator can undo
+/// a mistaken revocation in one place.
 #[derive(Serialize)]
 struct RevocationFile<'a> {
     #[serde(flatten)]
@@ -46,12 +46,13 @@ pub fn saved_revocations(data_dir: &Path) -> Revocations {
     load(data_dir)
 }
 
-/// The saved claims of members that this node is revoked.
+/// Returns the saved notices from members that this node is revoked.
 pub(crate) fn saved_notices(data_dir: &Path) -> Vec<RevocationNotice> {
     load::<SavedNotices>(data_dir).rejected_by
 }
 
-/// Rejects a damaged file. Peers can resend the list, but a removed node would forget its removal.
+/// Fails if the file is damaged. Peers could resend the list, but a removed node would forget that
+/// it was removed.
 pub(crate) fn check_file(data_dir: &Path) -> Result<(), String> {
     read::<Revocations>(data_dir)
         .and(read::<SavedNotices>(data_dir))
@@ -121,7 +122,7 @@ pub(crate) fn validate(
     Ok(())
 }
 
-/// The revocations without those of nodes that need a later layout than this version.
+/// Returns `revoked` without the node revocations that belong to a layout newer than `version`.
 pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations {
     let mut later = Revocations::default();
     for (id, below) in revoked.nodes() {
@@ -132,10 +133,11 @@ pub(crate) fn within_layout(revoked: &Revocations, version: u64) -> Revocations 
     revoked.without(&later)
 }
 
-/// Checks that the list has room for an operator's request. Nodes count separately, and `cli`
-/// always fits.
+/// Checks that the list has room for an operator's request. Nodes have a separate limit, and a
+/// revocation of the operator's `cli` certificate is always accepted.
 pub(crate) fn check_capacity(new: &Revocations, known: &Revocations) -> Result<(), String> {
-    let (new_nodes, known_nodes) = (new.nodes().count(), known.nodes().count());
+    let new_nodes = new.nodes().count();
+    let known_nodes = known.nodes().count();
     let others = new.len() - new_nodes - usize::from(new.client(OPERATOR) > 0);
     let exceeds = |known: usize, added: usize| added > 0 && known + added > ENTRIES_MAX;
     if exceeds(known_nodes, new_nodes) || exceeds(known.len() - known_nodes, others) {

@@ -1,5 +1,5 @@
 //! The flows whose admission queues are full. The driver publishes them, so that the gateway can
-//! shed their requests without asking it.
+//! shed their requests without a round trip to the driver.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 

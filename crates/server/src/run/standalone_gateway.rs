@@ -26,11 +26,12 @@ use crate::observe::metrics::{FrontendStats, GatewayMetrics};
 /// How often the gateway checks whether a node is ready.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The gateway is not ready if the check takes longer. This is enough to give up on a node that
-/// hangs, and to ask another one.
+/// The gateway reports itself as not ready if a check takes longer than this. It leaves time to
+/// give up on a hung node and try another.
 const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
-/// A running gateway. It is not ready, and rejects requests, until it gets a client of a cluster.
+/// A running gateway. It is not ready, and rejects requests, until [`connect`](Self::connect) is
+/// called.
 #[derive(Debug)]
 pub struct StandaloneGateway {
     address: SocketAddr,
@@ -50,18 +51,21 @@ impl StandaloneGateway {
     ///
     /// [`StartError`] if the certificate for HTTPS cannot be used, or an address is in use.
     pub async fn start(mut config: FrontendConfig) -> Result<Self, StartError> {
-        let tls = config.load_tls("`quorate gateway` flags".as_ref())?;
-        let tls = tls.map(Arc::new);
+        let tls = config
+            .load_tls("`quorate gateway` flags".as_ref())?
+            .map(Arc::new);
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         let connections_max = &mut config.limits.connections_max;
         *connections_max = FileDescriptorLimits::of(limit, 1)
             .http
             .min(*connections_max);
         let listeners = Listeners::bind(&config)?;
-        let address = listeners.local_addr();
-        let address = address.map_err(|error| StartError::Internal(error.to_string()))?;
-        let redis = listeners.redis_addr();
-        let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
+        let address = listeners
+            .local_addr()
+            .map_err(|error| StartError::Internal(error.to_string()))?;
+        let redis = listeners
+            .redis_addr()
+            .map_err(|error| StartError::Internal(error.to_string()))?;
         let (access_reader, access) = CredentialCache::new(None);
         let traffic = FrontendStats::default();
         let (closes, closing) = watch::channel(false);
@@ -75,7 +79,8 @@ impl StandaloneGateway {
             client,
         };
         let check_certificate = Arc::new(Notify::new());
-        let (name, certificate) = ("gateway".to_owned(), tls.clone());
+        let name = "gateway".to_owned();
+        let certificate = tls.clone();
         let check = Arc::clone(&check_certificate);
         let mut tasks = JoinSet::new();
         tasks.spawn(frontends::keep_certificate_current(
@@ -103,7 +108,7 @@ impl StandaloneGateway {
         })
     }
 
-    /// Passes requests to the cluster of this client from now on. Only the first call has an
+    /// Starts forwarding requests to the cluster through `client`. Only the first call has an
     /// effect.
     pub fn connect(&mut self, client: Client) {
         if self.cluster.client.set(client.clone()).is_err() {
@@ -112,14 +117,15 @@ impl StandaloneGateway {
         let reader = client.clone();
         let access = self.cluster.access.clone();
         // The access table is valid only together with the revocation list.
-        let ask = async move |header: Header, request: Request| {
+        let send_request = async move |header: Header, request: Request| {
             match reader.forward(header.clone(), Request::Revocations).await {
                 Response::Revocations(revoked) => access.revoke(&revoked),
                 failure => return failure,
             }
             reader.forward(header, request).await
         };
-        self.tasks.spawn(self.access_reader.clone().run(ask));
+        self.tasks
+            .spawn(self.access_reader.clone().run(send_request));
         let readiness = self.cluster.readiness.clone();
         self.tasks.spawn(check_cluster(client, readiness));
     }
@@ -142,7 +148,7 @@ impl StandaloneGateway {
         self.check_certificate.notify_one();
     }
 
-    /// Accepts no more connections, and waits up to
+    /// Stops accepting connections, and waits up to
     /// [`DRAIN_TIME_MAX`](quorate_gateway::DRAIN_TIME_MAX) for current requests.
     pub async fn stop(self) {
         self.closes.send_replace(true);
@@ -154,14 +160,14 @@ impl StandaloneGateway {
     }
 }
 
-/// Records whether a node is ready. Never returns.
+/// Periodically checks whether any node is ready, and updates `readiness`. Never returns.
 async fn check_cluster(client: Client, readiness: Readiness) {
     loop {
         let mut check = std::pin::pin!(client.any_ready());
         let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
             Ok(checked) => checked,
             Err(_) => {
-                report(&readiness, Err("no response from any node".to_owned()));
+                update_readiness(&readiness, Err("no response from any node".to_owned()));
                 check.await
             }
         };
@@ -174,13 +180,14 @@ async fn check_cluster(client: Client, readiness: Readiness) {
             Ok(described) => Ok(described.node),
             Err(error) => Err(error.to_string()),
         };
-        report(&readiness, ready);
+        update_readiness(&readiness, ready);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Records the name of a node that is ready, or why there is none. Logs each change.
-fn report(readiness: &Readiness, ready: Result<String, String>) {
+/// Updates the gateway's readiness, and logs changes. `ready` is the name of a ready node, or the
+/// reason why there is none.
+fn update_readiness(readiness: &Readiness, ready: Result<String, String>) {
     match (&ready, readiness.is_ready()) {
         (Ok(node), false) => tracing::info!(node, "ready"),
         (Err(reason), true) => tracing::warn!(reason, "no node is ready"),
@@ -194,7 +201,7 @@ fn report(readiness: &Readiness, ready: Result<String, String>) {
 struct RemoteCluster {
     client: Arc<OnceLock<Client>>,
     readiness: Readiness,
-    /// Whether the gateway was asked to stop.
+    /// Whether the gateway is shutting down.
     closing: watch::Receiver<bool>,
     access: CredentialCache,
     requires_token: bool,
@@ -234,7 +241,7 @@ impl Backend for RemoteCluster {
     }
 
     fn credential(&self, token: &str) -> Result<Arc<Credential>, AuthError> {
-        self.access.of_token(token)
+        self.access.credential_for_token(token)
     }
 
     fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
@@ -242,6 +249,6 @@ impl Backend for RemoteCluster {
     }
 
     fn responded(&self, status: u16) {
-        self.metrics.http.responded(status);
+        self.metrics.http.record_response(status);
     }
 }

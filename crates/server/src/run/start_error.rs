@@ -1,20 +1,22 @@
 //! Startup errors of a node.
 
-use crate::config::ConfigError;
-use quorate_rocks::OpenError;
-use quorate_storage::StorageError;
-use quorate_transport::BindError;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// Why a node did not start. It is not running then, and holds no resources.
+use quorate_rocks::OpenError;
+use quorate_storage::StorageError;
+use quorate_transport::BindError;
+
+use crate::config::ConfigError;
+
+/// An error starting a node. The node is not running, and holds no resources.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration is not usable.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The limit of open files is too low.
+    /// The open file limit is too low.
     #[error(
         "open file limit too low: {limit} (minimum 1024); raise it with `ulimit -n` or \
          LimitNOFILE="
@@ -35,7 +37,7 @@ pub enum StartError {
         /// The owner of the directory, and how to fix it.
         reason: String,
     },
-    /// The cluster has a level that this version does not know.
+    /// The cluster has a feature level that this version does not support.
     #[error("{0}")]
     FeatureLevel(String),
     /// The storage failed.
@@ -49,13 +51,13 @@ pub enum StartError {
     Tcp {
         /// The address.
         address: SocketAddr,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The operating system could not provide a thread or an event queue.
     #[error("failed to start node: {0}")]
     Internal(String),
-    /// The node has a bug.
+    /// The node panicked, which indicates a bug.
     #[error("node panicked: {0}")]
     Panic(String),
 }

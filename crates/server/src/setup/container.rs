@@ -13,8 +13,8 @@ use super::init::{addresses, check_name};
 
 /// A node in a container, with the CA's key.
 ///
-/// A container cannot ask an operator for a node id, and several containers can start at the same
-/// time. So the number at the end of a node's name is its id: `node-4` is node 4.
+/// Containers may start concurrently and cannot ask an operator for a node id, so the id is taken
+/// from the number at the end of the node's name: `node-4` is node 4.
 pub struct Container {
     files: ClusterFiles,
     /// The node's description.
@@ -24,7 +24,8 @@ pub struct Container {
 }
 
 impl Container {
-    /// `cluster` can be read-only. It needs only `layout.json`, and the files directly in `ca`.
+    /// Reads the cluster directory `cluster`, which may be read-only. It only needs to contain
+    /// `layout.json` and the top-level files of `ca`.
     ///
     /// # Errors
     ///
@@ -45,7 +46,7 @@ impl Container {
         }
         let (node, is_founder) = match files.layout.node_by_name(name) {
             Some(node) => (node.clone(), true),
-            None => (numbered(&files.layout, name, host, zone)?, false),
+            None => (joining_node_spec(&files.layout, name, host, zone)?, false),
         };
         Ok(Container {
             files,
@@ -63,8 +64,12 @@ impl Container {
     /// The QUIC addresses of the other nodes in the first layout.
     #[must_use]
     pub fn seeds(&self) -> Vec<String> {
-        let nodes = self.files.layout.nodes().iter();
-        let others = nodes.filter(|node| node.id != self.node.id);
+        let others = self
+            .files
+            .layout
+            .nodes()
+            .iter()
+            .filter(|node| node.id != self.node.id);
         others.map(|node| node.quic.clone()).collect()
     }
 
@@ -85,15 +90,16 @@ impl Container {
     /// [`InitError`]. Some files may then exist in `dir`.
     pub fn write_client(&self, dir: &Path, generation: u64) -> Result<(), InitError> {
         fs::create_dir_all(dir).map_err(io_error("make", dir))?;
-        // If one of them stays, writing reports it.
+        // Ignore errors: if either cannot be removed, the write below fails.
         let _ = fs::remove_dir_all(dir.join("client"));
         let _ = fs::remove_file(dir.join("client.toml"));
-        let (ca, layout) = (self.authority(), &self.files.layout);
+        let ca = self.authority();
+        let layout = &self.files.layout;
         write_client(dir, ca, OPERATOR, generation, ca.lifetime(), layout)
     }
 
-    /// Updates the node's trusted CAs. Renews its certificate if that is due or has another CA, and
-    /// returns whether it did.
+    /// Updates the node's trusted CAs, and renews its certificate if it is due or was signed by
+    /// another CA. Returns whether the certificate was renewed.
     ///
     /// # Errors
     ///
@@ -101,8 +107,8 @@ impl Container {
     pub fn renew(&self, dir: &Path) -> Result<bool, InitError> {
         let authority = self.authority();
         let files = CertificatePaths::in_dir(&dir.join(&self.node.name), "node");
-        let old = Certificate::read(&files.certificate);
-        let old = old.map_err(|error| InitError::Options(error.to_string()))?;
+        let old = Certificate::read(&files.certificate)
+            .map_err(|error| InitError::Options(error.to_string()))?;
         let name = &old.name;
         if name.cluster != authority.cluster() || name.identity != Identity::Node(self.node.id.0) {
             return Err(InitError::Options(format!(
@@ -118,7 +124,7 @@ impl Container {
                 files.certificate.display()
             )));
         }
-        // Without a change, nothing is written, so that a node with a full disk can start.
+        // Write only if something changed, so that a node with a full disk can start.
         let trusted = authority.certificate_pem().as_bytes();
         if !fs::read(&files.ca).is_ok_and(|found| found == trusted) {
             replace_file(&files.ca, trusted, 0o644).map_err(io_error("write", &files.ca))?;
@@ -132,8 +138,8 @@ impl Container {
     }
 }
 
-/// Describes a node that the first layout does not contain.
-fn numbered(
+/// Describes a node that is not in the first layout, deriving its id and port from its name.
+fn joining_node_spec(
     layout: &Layout,
     name: &str,
     host: &str,
@@ -142,12 +148,14 @@ fn numbered(
     check_name(name)?;
     let digits = name.len() - name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
     let number = name[name.len() - digits..].parse().ok();
-    let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
-    let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
-        InitError::Options(format!(
-            "invalid node name {name:?}: must end with an unused node id, as in node-4"
-        ))
-    })?;
+    let id = number
+        .map(NodeId)
+        .filter(|id| id.0 > 0 && layout.node(*id).is_none())
+        .ok_or_else(|| {
+            InitError::Options(format!(
+                "invalid node name {name:?}: must end with an unused node id, as in node-4"
+            ))
+        })?;
     // `init` uses the same rule: the base port + the number of the node.
     let first = &layout.nodes()[0];
     let port = first.quic.rsplit_once(':').and_then(|(_, port)| {

@@ -11,15 +11,12 @@ use quorate_transport::{CertificateAuthority, Identity};
 use serde::Serialize;
 
 use super::files::{
-    ClusterFiles, InitError, NodeFiles, io_error, move_into, read_json, staging_in, write_client,
-    write_identity, write_json,
+    ClusterFiles, InitError, NODE_REGISTRY_DIR, NodeFiles, create_staging_dir, io_error, move_into,
+    read_json, register_node, write_client, write_identity, write_json,
 };
 use super::init::{addresses, check_name};
 use super::members::Membership;
-use crate::config::settings_of_nodes;
-
-/// The directory with the descriptions of all nodes, beside the CA's key.
-const RECORD: &str = "nodes";
+use crate::config::read_shared_settings;
 
 /// The node to enroll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -28,7 +25,7 @@ pub struct EnrollOptions {
     pub name: Option<String>,
     /// The node's region. `None` takes the region of the cluster's first node.
     pub region: Option<String>,
-    /// The node's failure domain. `None` makes its machine a zone of its own.
+    /// The node's failure domain. `None` puts its machine in a separate zone.
     pub zone: Option<String>,
     /// The node's machine, if other nodes run on it too.
     pub machine: Option<String>,
@@ -53,12 +50,12 @@ pub fn enroll(dir: &Path, options: &EnrollOptions) -> Result<NodeFiles, InitErro
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
     let mut files = ClusterFiles::read(&dir)?;
     let ca = dir.join("ca");
-    let nodes = recorded(&ca)?;
-    files.settings = settings_of(&dir, &nodes)?;
+    let nodes = registered_nodes(&ca)?;
+    files.settings = inherited_settings(&dir, &nodes)?;
     files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
-    let node = plan(&dir, options, &nodes)?;
-    record(&ca, &node)?;
-    let staging = staging_in(&dir)?;
+    let node = plan_node(&dir, options, &nodes)?;
+    register_node(&ca, &node)?;
+    let staging = create_staging_dir(&dir)?;
     files.write_nodes(staging.path(), &node.name, &[&node], 0)?;
     move_into(staging.path(), &dir)?;
     Ok(NodeFiles::new(&dir, &node.name, &node))
@@ -96,27 +93,28 @@ pub fn enroll_machine(
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
     let mut files = ClusterFiles::read(&dir)?;
     let ca = dir.join("ca");
-    let mut nodes = recorded(&ca)?;
-    files.settings = settings_of(&dir, &nodes)?;
+    let mut nodes = registered_nodes(&ca)?;
+    files.settings = inherited_settings(&dir, &nodes)?;
     files.layout = Membership::read(&dir)?.layout_for_new_node(files.layout);
-    let name = free_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
+    let name = unused_name(&dir, &nodes, options.machine.as_deref(), "machine", 1)?;
     let known = nodes.len();
     for offset in 0..count.get() {
-        let no_room = || InitError::Options(format!("port range for {count} nodes exceeds 65535"));
-        let port = options
-            .port
-            .map(|port| port.checked_add(offset).ok_or_else(no_room));
+        let port = options.port.map(|port| {
+            port.checked_add(offset).ok_or_else(|| {
+                InitError::Options(format!("port range for {count} nodes exceeds 65535"))
+            })
+        });
         let options = EnrollOptions {
             name: None,
             machine: Some(name.clone()),
             port: port.transpose()?,
             ..options.clone()
         };
-        nodes.push(plan(&dir, &options, &nodes)?);
+        nodes.push(plan_node(&dir, &options, &nodes)?);
     }
     let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
-    new.iter().try_for_each(|node| record(&ca, node))?;
-    let staging = staging_in(&dir)?;
+    new.iter().try_for_each(|node| register_node(&ca, node))?;
+    let staging = create_staging_dir(&dir)?;
     files.write_nodes(staging.path(), &name, &new, 0)?;
     let description = format!("{name}.json");
     write_json(&staging.path().join(&description), &new)?;
@@ -132,8 +130,9 @@ pub fn enroll_machine(
     })
 }
 
-/// A name that no node, machine or file has: `wanted`, or else `PREFIX-I` from the number `first`.
-fn free_name(
+/// Returns a name that no node, machine or file uses: `wanted` if given, or else the first free
+/// `PREFIX-I`, counting from `first`.
+fn unused_name(
     dir: &Path,
     nodes: &[NodeSpec],
     wanted: Option<&str>,
@@ -141,13 +140,14 @@ fn free_name(
     first: u64,
 ) -> Result<String, InitError> {
     let is_taken = |name: &str| {
-        let exists = |suffix: &str| {
-            dir.join(format!("{name}{suffix}"))
-                .symlink_metadata()
-                .is_ok()
-        };
-        let has_it = |node: &NodeSpec| node.name == name || node.machine_name() == name;
-        nodes.iter().any(has_it) || ["", ".toml", ".json"].into_iter().any(exists)
+        nodes
+            .iter()
+            .any(|node| node.name == name || node.machine_name() == name)
+            || ["", ".toml", ".json"].into_iter().any(|suffix| {
+                dir.join(format!("{name}{suffix}"))
+                    .symlink_metadata()
+                    .is_ok()
+            })
     };
     let name = match wanted {
         Some(name) => name.to_owned(),
@@ -166,14 +166,27 @@ fn free_name(
     Ok(name)
 }
 
-fn plan(dir: &Path, options: &EnrollOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
+/// Chooses the id, name and addresses of a new node, given the existing `nodes`.
+fn plan_node(
+    dir: &Path,
+    options: &EnrollOptions,
+    nodes: &[NodeSpec],
+) -> Result<NodeSpec, InitError> {
     let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
-    let name = free_name(dir, nodes, options.name.as_deref(), "node", id)?;
-    let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
-    let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
-    let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {
-        InitError::Options("next available port exceeds 65535; specify one with --port".to_owned())
-    })?;
+    let name = unused_name(dir, nodes, options.name.as_deref(), "node", id)?;
+    let highest_port = nodes
+        .iter()
+        .filter_map(|node| node.quic.rsplit_once(':')?.1.parse::<u16>().ok())
+        .max()
+        .unwrap_or(7400);
+    let port = options
+        .port
+        .or(highest_port.checked_add(1))
+        .ok_or_else(|| {
+            InitError::Options(
+                "next available port exceeds 65535; specify one with --port".to_owned(),
+            )
+        })?;
     let host = match &options.host {
         Some(host) => host.as_str(),
         None if nodes.iter().all(|node| is_loopback(&node.quic)) => "127.0.0.1",
@@ -199,10 +212,12 @@ fn plan(dir: &Path, options: &EnrollOptions, nodes: &[NodeSpec]) -> Result<NodeS
 }
 
 /// Reads the settings that the nodes of the cluster share from their configuration files.
-fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
+fn inherited_settings(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
     let names = nodes.iter().flat_map(|n| [&*n.name, n.machine_name()]);
-    let files = names.map(|name| dir.join(format!("{name}.toml")));
-    let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
+    let files: Vec<PathBuf> = names
+        .map(|name| dir.join(format!("{name}.toml")))
+        .filter(|file| file.exists())
+        .collect();
     if files.is_empty() {
         return Err(InitError::Options(format!(
             "no node configuration found in {}; copy an existing node's configuration, such as \
@@ -210,8 +225,8 @@ fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
             dir.display()
         )));
     }
-    let settings = settings_of_nodes(&files);
-    let settings = settings.map_err(|error| InitError::Options(error.to_string()))?;
+    let settings =
+        read_shared_settings(&files).map_err(|error| InitError::Options(error.to_string()))?;
     Ok(format!("# Inherited from the existing nodes.\n{settings}"))
 }
 
@@ -240,7 +255,7 @@ pub fn issue(
 ///
 /// If the CA's directory has no record of it.
 pub fn enrolled_identity(ca: &Path, node: &str) -> Result<Identity, InitError> {
-    let nodes = recorded(ca)?;
+    let nodes = registered_nodes(ca)?;
     let Some(found) = nodes.iter().find(|found| found.name == node) else {
         let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
         return Err(InitError::Options(format!(
@@ -271,22 +286,6 @@ pub fn issue_client(
     write_client(dir, &authority, name, generation, valid, layout)
 }
 
-/// Records a node beside the CA's key. An id is never assigned twice, because it identifies a
-/// node's data long after the node has left. So this fails if the id is recorded already.
-pub(crate) fn record(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
-    let dir = ca.join(RECORD);
-    fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
-    let path = dir.join(format!("{}.json", node.id.0));
-    // A file that a crash or a full disk has cut off would stop all later commands. So the file
-    // gets its name only when it is complete.
-    let draft = staging_in(ca)?;
-    let complete = draft.path().join("node.json");
-    write_json(&complete, node)?;
-    fs::hard_link(&complete, &path).map_err(io_error("write", &path))?;
-    let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
-    synced.map_err(io_error("sync", &dir))
-}
-
 /// All nodes whose files were created in this cluster directory, in the order of their ids. Empty
 /// if the CA is kept elsewhere.
 ///
@@ -295,16 +294,16 @@ pub(crate) fn record(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
 /// If a description cannot be read.
 pub fn enrolled(dir: &Path) -> Result<Vec<NodeSpec>, InitError> {
     let ca = dir.join("ca");
-    if ca.join(RECORD).exists() {
-        recorded(&ca)
+    if ca.join(NODE_REGISTRY_DIR).exists() {
+        registered_nodes(&ca)
     } else {
         Ok(Vec::new())
     }
 }
 
-/// All recorded nodes, in the order of their ids.
-fn recorded(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
-    let dir = ca.join(RECORD);
+/// Reads all nodes from the CA's node registry, ordered by id.
+fn registered_nodes(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
+    let dir = ca.join(NODE_REGISTRY_DIR);
     let entries = fs::read_dir(&dir).map_err(|error| {
         InitError::Options(format!(
             "failed to read node registry {}: {error}; copy it from the original cluster \

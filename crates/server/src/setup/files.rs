@@ -33,12 +33,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
-/// The default validity of certificates: as long as the CA. Without a node that has the CA's key,
-/// nothing renews certificates. A long validity is then better than a cluster whose nodes suddenly
-/// reject each other.
+/// The default certificate lifetime, which equals the CA's. Nothing renews certificates unless a
+/// node has the CA's key, and a long lifetime is better than a cluster whose nodes suddenly reject
+/// each other.
 pub(crate) const VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// The settings of a new cluster that its nodes share.
+/// The subdirectory of the CA directory that holds the description of every enrolled node.
+pub(crate) const NODE_REGISTRY_DIR: &str = "nodes";
+
+/// The shared settings of a new cluster's nodes.
 pub(crate) const FIRST_SETTINGS: &str = r#"# When a write is acknowledged:
 # "fsync": after syncing to disk.
 # "os": after writing to the page cache.
@@ -55,7 +58,7 @@ pub enum InitError {
     Exists {
         /// The directory.
         dir: PathBuf,
-        /// The file that shows it.
+        /// The existing cluster file that was found.
         found: String,
     },
     /// The options are invalid.
@@ -67,14 +70,14 @@ pub enum InitError {
     /// A certificate could not be created.
     #[error(transparent)]
     Ca(#[from] CaError),
-    /// An operation on the file system failed.
+    /// A file system operation failed.
     #[error("failed to {action} {}: {source}", .path.display())]
     Io {
         /// The failed operation.
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -175,6 +178,23 @@ impl ClusterFiles {
     }
 }
 
+/// Adds a node to the CA's node registry. Fails if its id is already registered: an id is never
+/// reused, because it identifies a node's data long after the node has left.
+pub(crate) fn register_node(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
+    let dir = ca.join(NODE_REGISTRY_DIR);
+    fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
+    let path = dir.join(format!("{}.json", node.id.0));
+    // A file truncated by a crash or a full disk would break all later commands, so link it into
+    // place only once it is complete.
+    let staging = create_staging_dir(ca)?;
+    let staged = staging.path().join("node.json");
+    write_json(&staged, node)?;
+    fs::hard_link(&staged, &path).map_err(io_error("write", &path))?;
+    fs::File::open(&dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(io_error("sync", &dir))
+}
+
 /// Writes a new key and its certificate. For an external CA, a signing request takes the place of
 /// the certificate.
 pub(crate) fn write_identity(
@@ -241,9 +261,8 @@ key = "{name}/node.key"
     text
 }
 
-/// The address at which a node listens. It is the address at which others reach the node, if that
-/// contains an IP address. For a host name it is every address of the machine, because the name may
-/// resolve to IPv4 or IPv6.
+/// Returns the listen address for a node's advertised `address`. An IP address is used as is. A
+/// host name maps to the wildcard address, because it may resolve to IPv4 or IPv6.
 fn quic_listen(address: &str) -> String {
     match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
         (Err(_), Some((_, port))) => format!("[{}]:{port}", Ipv6Addr::UNSPECIFIED),
@@ -281,34 +300,42 @@ pub(crate) fn write_client(
 /// dials the first few, so it finds the cluster quickly even if a region or a machine is down. The
 /// endpoints in the client's own `region` come first.
 ///
-/// `urls` are those of the HTTP API, in the order of the layout's nodes. The file gets those of one
-/// region, because an HTTP client goes to its next URL whenever a node is slow.
+/// `urls` are the HTTP API URLs, in the order of the layout's nodes. Only one region's URLs are
+/// written, because an HTTP client moves on to its next URL whenever a node is slow.
 pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]) -> String {
     let regions: Vec<&str> = layout.regions().collect();
     let mut endpoints: Vec<(usize, &NodeSpec)> = Vec::new();
     for region in &regions {
         let nodes = layout.nodes().iter().filter(|n| n.region == *region);
         let machines = group_in_order(nodes, |node| node.machine_name());
-        for (at, machine) in machines.iter().enumerate() {
-            endpoints.extend((at..).step_by(machines.len()).zip(machine.iter().copied()));
+        for (index, machine) in machines.iter().enumerate() {
+            endpoints.extend(
+                (index..)
+                    .step_by(machines.len())
+                    .zip(machine.iter().copied()),
+            );
         }
     }
-    let is_own = |node: &NodeSpec| Some(&*node.region) == region;
-    endpoints.sort_by_key(|(turn, node)| (!is_own(node), *turn));
-    let lines = endpoints.iter().map(|(_, node)| match regions.len() {
-        1 => format!("    {:?},\n", node.quic),
-        _ => format!("    {:?}, # {}\n", node.quic, node.region),
-    });
-    let lines: String = lines.collect();
+    endpoints.sort_by_key(|(turn, node)| (Some(&*node.region) != region, *turn));
+    let lines: String = endpoints
+        .iter()
+        .map(|(_, node)| match regions.len() {
+            1 => format!("    {:?},\n", node.quic),
+            _ => format!("    {:?}, # {}\n", node.quic, node.region),
+        })
+        .collect();
     let line = match region {
         Some(region) => format!("region = {region:?}"),
         None => format!("#region = {:?}", regions.first().unwrap_or(&"")),
     };
     let nodes = layout.nodes();
     let region_of_urls = region.unwrap_or(&nodes[0].region);
-    let urls = urls.iter().zip(nodes);
-    let urls = urls.filter(|(_, node)| node.region == region_of_urls);
-    let urls: Vec<&String> = urls.map(|(url, _)| url).collect();
+    let urls: Vec<&String> = urls
+        .iter()
+        .zip(nodes)
+        .filter(|(_, node)| node.region == region_of_urls)
+        .map(|(url, _)| url)
+        .collect();
     let region = match regions.len() {
         0 | 1 => String::new(),
         _ => format!(
@@ -365,26 +392,26 @@ pub(crate) fn make_dir(path: &Path) -> Result<(), InitError> {
 
 /// A temporary directory for new files. [`move_into`] moves them into place, so a failure before
 /// that changes nothing.
-pub(crate) fn staging_in(dir: &Path) -> Result<TempDir, InitError> {
+pub(crate) fn create_staging_dir(dir: &Path) -> Result<TempDir, InitError> {
     tempfile::Builder::new()
         .prefix(".quorate-new-")
         .tempdir_in(dir)
         .map_err(io_error("create a directory in", dir))
 }
 
-/// Moves new files into a directory: all of them or none. The layout goes last, because its
+/// Moves staged files into a directory, either all or none. The layout is moved last, because its
 /// presence marks a complete cluster.
-pub(crate) fn move_into(made: &Path, dir: &Path) -> Result<(), InitError> {
-    let entries = fs::read_dir(made).map_err(io_error("read", made))?;
-    let names = entries.map(|entry| entry.map(|entry| entry.file_name()));
-    let mut names: Vec<_> = names
+pub(crate) fn move_into(staged: &Path, dir: &Path) -> Result<(), InitError> {
+    let entries = fs::read_dir(staged).map_err(io_error("read", staged))?;
+    let mut names: Vec<_> = entries
+        .map(|entry| entry.map(|entry| entry.file_name()))
         .collect::<Result<_, _>>()
-        .map_err(io_error("read", made))?;
+        .map_err(io_error("read", staged))?;
     names.sort_by_key(|name| name == "layout.json");
     let mut moved: Vec<PathBuf> = Vec::new();
     for name in names {
         let to = dir.join(&name);
-        if let Err(source) = fs::rename(made.join(&name), &to) {
+        if let Err(source) = fs::rename(staged.join(&name), &to) {
             for path in moved {
                 let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
             }

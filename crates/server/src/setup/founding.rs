@@ -1,7 +1,8 @@
 //! Evidence that a cluster exists, which makes `quorate create-cluster` fail.
 //!
 //! A node writes the cluster id into the file `FOUNDED` beside its layout file. That is outside the
-//! data directory, so it survives a disk replacement. Its absence proves nothing.
+//! data directory, so it survives a disk replacement. A missing file does not prove that the
+//! cluster is new.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -27,7 +28,8 @@ fn is_recorded(path: &Path, cluster: ClusterId) -> bool {
     fs::read_to_string(path).is_ok_and(|text| text.trim() == cluster.to_string())
 }
 
-/// A local file that shows that this node's cluster was founded already.
+/// Returns a local file that proves that this node's cluster has already been created, if there is
+/// one.
 ///
 /// # Errors
 ///

@@ -13,10 +13,9 @@ use quorate_transport::{CertificateAuthority, check_reachable};
 use rand::RngCore;
 use serde::Serialize;
 
-use super::enroll::record;
 use super::files::{
-    ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, io_error, move_into, staging_in,
-    write, write_client, write_json,
+    ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, create_staging_dir, io_error,
+    move_into, register_node, write, write_client, write_json,
 };
 use crate::feature_levels::feature_levels;
 use crate::host::start_marker::StartMarker;
@@ -26,11 +25,11 @@ use crate::host::start_marker::StartMarker;
 pub struct InitOptions {
     /// The number of nodes, at least 1. They are named `node-1` and so on.
     pub nodes: u16,
-    /// The regions, assigned to the machines in turn. Empty for a single region named `local`.
+    /// The regions, assigned to the machines round-robin. Empty for a single region named `local`.
     pub regions: Vec<String>,
     /// The number of nodes on each machine. `nodes` is a multiple of it.
     pub nodes_per_machine: u16,
-    /// The number of partitions. `None` for [`LayoutSpec::partitions_for`] the nodes.
+    /// The number of partitions. `None` uses [`LayoutSpec::partitions_for`].
     pub partitions: Option<u16>,
     /// The host at which all nodes are reached, or one host for each machine, in order. Hosts are
     /// given without a port.
@@ -78,7 +77,7 @@ pub struct InitReport {
 ///
 /// [`InitError`]. A failure leaves no files.
 pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> {
-    create(dir, plan(options)?, options)
+    create(dir, plan_nodes(options)?, options)
 }
 
 /// Like [`init()`], for given nodes. Their HTTP addresses must be addresses of their machines.
@@ -107,7 +106,8 @@ fn create(
         Some(ca) => CertificateAuthority::import(ca, cluster.0)?,
         None => CertificateAuthority::create(cluster.0)?,
     };
-    let (partitions, valid) = (options.partitions, options.valid);
+    let partitions = options.partitions;
+    let valid = options.valid;
     let files = ClusterFiles {
         authority: authority.with_lifetime(valid),
         layout: Layout::first(
@@ -120,7 +120,7 @@ fn create(
         secret: new_secret(&mut rng),
         settings: FIRST_SETTINGS.to_owned(),
     };
-    // The nodes of a machine have one configuration.
+    // Nodes on the same machine share one configuration file.
     let mut configs: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
     for node in files.layout.nodes() {
         configs.entry(node.machine_name()).or_default().push(node);
@@ -129,7 +129,7 @@ fn create(
 
     let parent = dir.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(parent).map_err(io_error("make", parent))?;
-    let staging = staging_in(parent)?;
+    let staging = create_staging_dir(parent)?;
     let staged = staging.path();
     let ca = staged.join("ca");
     files.authority.save(&ca)?;
@@ -137,7 +137,7 @@ fn create(
     for (config, nodes) in &configs {
         files.write_nodes(staged, config, nodes, 0)?;
         for node in nodes {
-            record(&ca, node)?;
+            register_node(&ca, node)?;
             // A configuration in /etc has its data in /var/lib, which belongs to another user.
             if !dir.starts_with("/etc") {
                 let data_dir = NodeFiles::new(staged, config, node).data_dir;
@@ -160,7 +160,7 @@ fn create(
     })
 }
 
-fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
+fn plan_nodes(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
     if options.nodes == 0 {
         return Err(InitError::Options("node count must be at least 1".into()));
     }
@@ -177,7 +177,8 @@ fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
             options.nodes
         )));
     }
-    let (hosts, machines) = (&options.hosts, options.nodes / per_machine);
+    let hosts = &options.hosts;
+    let machines = options.nodes / per_machine;
     if hosts.len() != 1 && hosts.len() != usize::from(machines) {
         return Err(InitError::Options(format!(
             "host count mismatch: {} hosts for {machines} {}; specify one host or a matching \
@@ -190,23 +191,25 @@ fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
             },
         )));
     }
-    let node = |number: u16| {
-        let at = usize::from((number - 1) / per_machine);
+    let mut nodes = Vec::new();
+    for number in 1..=options.nodes {
+        let machine_index = usize::from((number - 1) / per_machine);
         let name = format!("node-{number}");
-        let machine = (per_machine > 1).then(|| format!("machine-{}", at + 1));
-        let (quic, http) = addresses(&hosts[at % hosts.len()], options.base_port + number)?;
-        Ok(NodeSpec {
+        let machine = (per_machine > 1).then(|| format!("machine-{}", machine_index + 1));
+        let host = &hosts[machine_index % hosts.len()];
+        let (quic, http) = addresses(host, options.base_port + number)?;
+        nodes.push(NodeSpec {
             id: NodeId(number.into()),
-            region: region_of(&options.regions, at),
+            region: region_of(&options.regions, machine_index),
             zone: machine.as_ref().unwrap_or(&name).clone(),
             name,
             weight: 1,
             quic,
             http,
             machine,
-        })
-    };
-    (1..=options.nodes).map(node).collect()
+        });
+    }
+    Ok(nodes)
 }
 
 /// The QUIC and HTTP addresses of a node that others reach at this host. The HTTP address is always
@@ -229,11 +232,11 @@ pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitE
     Ok((quic, http.to_string()))
 }
 
-/// The region of the node at this position. Regions are assigned in turn.
-pub(crate) fn region_of(regions: &[String], at: usize) -> String {
+/// Returns the region for the node at `index`. Regions are assigned round-robin.
+pub(crate) fn region_of(regions: &[String], index: usize) -> String {
     match regions.len() {
         0 => "local".to_owned(),
-        count => regions[at % count].clone(),
+        count => regions[index % count].clone(),
     }
 }
 
@@ -252,14 +255,14 @@ pub(crate) fn check_name(name: &str) -> Result<(), InitError> {
 }
 
 fn check_no_cluster(dir: &Path, configs: &BTreeMap<&str, Vec<&NodeSpec>>) -> Result<(), InitError> {
-    let mut ours: BTreeSet<String> = ["client.toml", "client"].map(String::from).into();
+    let mut cluster_files: BTreeSet<String> = ["client.toml", "client"].map(String::from).into();
     for (config, nodes) in configs {
-        ours.insert(format!("{config}.toml"));
-        ours.extend(nodes.iter().map(|node| node.name.clone()));
+        cluster_files.insert(format!("{config}.toml"));
+        cluster_files.extend(nodes.iter().map(|node| node.name.clone()));
     }
-    // The most meaningful file first, because the error names it.
+    // Check the most recognizable files first, because the error names the first match.
     let first = ["layout.json", "ca"].map(String::from);
-    let mut all = first.iter().chain(&ours);
+    let mut all = first.iter().chain(&cluster_files);
     match all.find(|name| dir.join(name).symlink_metadata().is_ok()) {
         Some(found) => Err(InitError::Exists {
             dir: dir.to_owned(),

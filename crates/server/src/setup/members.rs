@@ -22,14 +22,14 @@ pub(super) const FILE: &str = "members.json";
 /// The latest known membership of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Membership {
-    /// The version of the latest layout, which may not be in force yet.
+    /// The version of the latest layout, which may not be current yet.
     pub version: u64,
     /// The nodes of the live layouts, including those that are joining or leaving, except dead
     /// ones. Ascending by id.
     pub members: Vec<NodeSpec>,
     /// The nodes that have left or were declared dead. Ascending by id.
     pub removed: Vec<NodeSpec>,
-    /// The layout in force.
+    /// The current layout.
     current: Layout,
 }
 
@@ -43,7 +43,7 @@ impl Membership {
         let first: Layout = read_json(&dir.join("layout.json"))?;
         let path = dir.join(FILE);
         if !path.exists() {
-            return Ok(Membership::of(first));
+            return Ok(Membership::from_layout(first));
         }
         let recorded: Membership = read_json(&path)?;
         if recorded.current.cluster() != first.cluster() {
@@ -55,7 +55,7 @@ impl Membership {
         Ok(recorded)
     }
 
-    fn of(layout: Layout) -> Membership {
+    fn from_layout(layout: Layout) -> Membership {
         Membership {
             version: layout.version(),
             members: layout.nodes().to_vec(),
@@ -80,7 +80,7 @@ impl Membership {
         if membership != before {
             let json =
                 serde_json::to_string(&membership).expect("layouts and nodes are serializable");
-            replace(&dir.join(FILE), &format!("{json}\n"), &client)?;
+            replace_file_like(&dir.join(FILE), &format!("{json}\n"), &client)?;
         }
         let client = fs::canonicalize(&client).map_err(io_error("read", &client))?;
         let old = fs::read_to_string(&client).map_err(io_error("read", &client))?;
@@ -88,12 +88,12 @@ impl Membership {
             InitError::Options(format!("{} is invalid: {error}", client.display()))
         })?;
         if new != old {
-            replace(&client, &new, &client)?;
+            replace_file_like(&client, &new, &client)?;
         }
         Ok(membership)
     }
 
-    /// The layout in force.
+    /// The current layout.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.current
@@ -111,8 +111,9 @@ impl Membership {
         self.removed.iter().any(|node| node.id == id)
     }
 
-    /// The layout through which a new node finds the cluster: `first`, unless it names a removed
-    /// node. A layout that is not in force is unsafe, because the node would report it as in force.
+    /// Returns the layout through which a new node finds the cluster: `first`, or the current
+    /// layout if `first` contains a removed node. A pending layout would be unsafe, because the
+    /// node would report it as current.
     pub(crate) fn layout_for_new_node(self, first: Layout) -> Layout {
         let is_stale = first.nodes().iter().any(|node| self.is_removed(node.id));
         if is_stale && self.current.version() > first.version() {
@@ -122,17 +123,17 @@ impl Membership {
         }
     }
 
-    /// Ignores older layouts, and those of removed nodes: after a forced change, the dead nodes may
-    /// have chosen layouts of their own.
+    /// Adopts the newest layouts in `responses`. Responses from removed nodes are ignored, because
+    /// after a forced change the dead nodes may have chosen their own layouts.
     fn merge(&mut self, responses: &[NodeLayoutStatus]) {
-        let age = |known: &NodeLayoutStatus| {
+        let versions = |known: &NodeLayoutStatus| {
             (known.live.newest().version(), known.live.current.version())
         };
-        let mut responses = Vec::from_iter(responses);
-        responses.sort_by_key(|known| age(known));
+        let mut responses: Vec<_> = responses.iter().collect();
+        responses.sort_by_key(|known| versions(known));
         for known in responses {
             if known.live.current.cluster() == self.current.cluster()
-                && age(known) > (self.version, self.current.version())
+                && versions(known) > (self.version, self.current.version())
                 && !self.removed.iter().any(|node| node.name == known.node)
             {
                 self.adopt(known);
@@ -144,13 +145,18 @@ impl Membership {
         let live = &known.live;
         let in_layouts = live.all().rev().flat_map(Layout::nodes);
         let in_history = known.history.iter().rev().flat_map(|past| &past.nodes);
-        let all = in_layouts.chain(in_history).chain(&self.members);
-        let mut all: Vec<NodeSpec> = all.chain(&self.removed).cloned().collect();
-        // The sort is stable, so the latest description of each node stays.
+        let mut all: Vec<NodeSpec> = in_layouts
+            .chain(in_history)
+            .chain(&self.members)
+            .chain(&self.removed)
+            .cloned()
+            .collect();
+        // The sort is stable, so deduplication keeps the latest description of each node.
         all.sort_by_key(|node| node.id);
         all.dedup_by_key(|node| node.id);
-        let is_member = |node: &NodeSpec| live.node(node.id).is_some() && !live.is_dead(node.id);
-        (self.members, self.removed) = all.into_iter().partition(is_member);
+        (self.members, self.removed) = all
+            .into_iter()
+            .partition(|node| live.node(node.id).is_some() && !live.is_dead(node.id));
         self.version = live.newest().version();
         self.current = live.current.clone();
     }
@@ -165,16 +171,16 @@ impl Membership {
         }
         let EndpointLists { endpoints, urls } = toml::from_str(text)?;
         let mut edits: Vec<(Range<usize>, String)> = Vec::new();
-        let new = self.endpoints(endpoints.get_ref());
+        let new = self.updated_endpoints(endpoints.get_ref());
         if new != *endpoints.get_ref() {
-            let lines = new.iter().map(|address| format!("    {address:?},\n"));
-            edits.push((
-                endpoints.span(),
-                format!("[\n{}]", String::from_iter(lines)),
-            ));
+            let lines: String = new
+                .iter()
+                .map(|address| format!("    {address:?},\n"))
+                .collect();
+            edits.push((endpoints.span(), format!("[\n{lines}]")));
         }
         if let Some(urls) = urls {
-            let new = self.urls(urls.get_ref());
+            let new = self.updated_urls(urls.get_ref());
             if new != *urls.get_ref() {
                 edits.push((urls.span(), format!("{new:?}")));
             }
@@ -187,30 +193,36 @@ impl Membership {
         Ok(text)
     }
 
-    /// Commands use the region of the first endpoint, so that region stays first.
-    fn endpoints(&self, old: &[String]) -> Vec<String> {
+    /// Returns the updated endpoint list. The CLI uses the region of the first endpoint, so a node
+    /// of that region is kept first.
+    fn updated_endpoints(&self, old: &[String]) -> Vec<String> {
         let address = |node: &NodeSpec| node.quic.clone();
         let mut new = self.update_list(old, address, self.members.iter());
         if let Some(first) = old.first().and_then(|first| self.find(first, address)) {
-            let node = |entry: &String| self.find(entry, address);
-            let is_local = |entry| node(entry).is_some_and(|node| node.region == first.region);
-            if let Some(at) = new.iter().position(is_local) {
-                new[..=at].rotate_right(1);
+            let same_region = new.iter().position(|entry| {
+                self.find(entry, address)
+                    .is_some_and(|node| node.region == first.region)
+            });
+            if let Some(index) = same_region {
+                new[..=index].rotate_right(1);
             }
         }
         new
     }
 
-    /// The list names nodes of one region, and only if they run on this machine.
-    fn urls(&self, old: &[String]) -> Vec<String> {
+    /// Returns the updated URL list. Only nodes of one region that run on this machine are added.
+    fn updated_urls(&self, old: &[String]) -> Vec<String> {
         let url = |node: &NodeSpec| format!("http://{}", node.http);
         let Some(listed) = old.iter().find_map(|entry| self.find(entry, url)) else {
             return old.to_vec();
         };
         let in_region = self.members.iter().find(|n| n.region == listed.region);
         let region = in_region.or(self.members.first()).map(|node| &node.region);
-        let is_wanted = |node: &&NodeSpec| Some(&node.region) == region && is_loopback(&node.quic);
-        self.update_list(old, url, self.members.iter().filter(is_wanted))
+        let wanted = self
+            .members
+            .iter()
+            .filter(|node| Some(&node.region) == region && is_loopback(&node.quic));
+        self.update_list(old, url, wanted)
     }
 
     /// Removes the addresses of removed nodes from a list, and appends those of `wanted`.
@@ -240,18 +252,18 @@ impl Membership {
     }
 }
 
-/// Replaces a file atomically and durably. It gets the owner and the mode of `like`.
-fn replace(path: &Path, text: &str, like: &Path) -> Result<(), InitError> {
+/// Replaces a file atomically and durably, copying the owner and mode from the file `like`.
+fn replace_file_like(path: &Path, text: &str, like: &Path) -> Result<(), InitError> {
     let write = || -> std::io::Result<()> {
         let dir = path.parent().unwrap_or(Path::new("."));
         let like = fs::metadata(like)?;
-        let mut draft = tempfile::NamedTempFile::new_in(dir)?;
-        draft.write_all(text.as_bytes())?;
-        // Only root may give a file away.
-        let _ = fchown(draft.as_file(), Some(like.uid()), Some(like.gid()));
-        draft.as_file().set_permissions(like.permissions())?;
-        draft.as_file().sync_all()?;
-        draft.persist(path)?;
+        let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
+        temp_file.write_all(text.as_bytes())?;
+        // Ignore errors, because only root may change a file's owner.
+        let _ = fchown(temp_file.as_file(), Some(like.uid()), Some(like.gid()));
+        temp_file.as_file().set_permissions(like.permissions())?;
+        temp_file.as_file().sync_all()?;
+        temp_file.persist(path)?;
         File::open(dir)?.sync_all()
     };
     write().map_err(io_error("write", path))
@@ -300,12 +312,16 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_returns_neither_with_an_older_layout_nor_with_its_own() {
+    fn stale_or_divergent_layouts_do_not_restore_a_removed_node() {
         let (dir, first) = cluster();
         let members = |responses: &[NodeLayoutStatus]| {
             Membership::update(dir.path(), responses).unwrap();
             let recorded = Membership::read(dir.path()).unwrap();
-            BTreeSet::from_iter(recorded.members.iter().map(|node| node.id.0))
+            recorded
+                .members
+                .iter()
+                .map(|node| node.id.0)
+                .collect::<BTreeSet<_>>()
         };
         let own = without(&without(&first, 2), 3);
         let both = [

@@ -1,4 +1,4 @@
-//! Sets up a cluster: writes the files of its nodes and clients. Nothing here runs a node.
+//! Cluster setup: generates the files of nodes and clients. Nothing here runs a node.
 
 pub(crate) mod container;
 pub(crate) mod enroll;

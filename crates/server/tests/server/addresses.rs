@@ -109,7 +109,8 @@ fn a_copy_of_a_node_is_rejected_while_the_node_runs() {
     // five seconds.
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let (over, http) = (&is_over, &http);
+        let over = &is_over;
+        let http = &http;
         scope.spawn(move || {
             while !over.load(Ordering::Relaxed) {
                 send_request(

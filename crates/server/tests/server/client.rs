@@ -90,8 +90,8 @@ fn one_endpoint_that_responds_is_enough() {
     run(async {
         // A silent socket simulates hosts that are down. If the client waited for each of them,
         // connecting would time out.
-        let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let silent = silent.local_addr().unwrap().to_string();
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let silent = socket.local_addr().unwrap().to_string();
         let mut config = cluster.client_config();
         config.endpoints.truncate(1);
         config.endpoints.splice(..0, vec![silent; 8]);
@@ -322,15 +322,21 @@ fn no_update_of_many_clients_is_lost() {
         tasks.join_all().await;
         let client = cluster.client().await;
         let bucket = client.bucket("plain");
-        let all = bucket.get_json("n").r(Quorum::All).resolve(union);
-        let all = all.await.unwrap().expect("the key exists");
+        let all = bucket
+            .get_json("n")
+            .r(Quorum::All)
+            .resolve(union)
+            .await
+            .unwrap()
+            .expect("the key exists");
         assert_eq!(all, (0..WRITERS * EACH).collect());
     });
 }
 
 #[test]
 fn a_wrong_ca_and_a_malformed_address_are_permanent_errors() {
-    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let cluster = Cluster::start(1);
+    let other = Cluster::start(1);
     run(async {
         let theirs = other.client_config();
         let wrong_ca = theirs.clone().with(cluster.client_config().endpoints, None);

@@ -247,9 +247,11 @@ fn a_client_certificate_without_an_entry_allows_nothing() {
     let ca = cluster.report.client.with_file_name("ca");
     let authority = CertificateAuthority::load(&ca).unwrap();
     let stranger = Identity::Client("stranger".to_owned());
-    let issued = authority.issue(&stranger, Duration::from_secs(3_600));
-    let issued = issued.unwrap();
-    let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
+    let issued = authority
+        .issue(&stranger, Duration::from_secs(3_600))
+        .unwrap();
+    let pem = &issued.certificate_pem;
+    let key = &issued.key_pem;
     let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
     run(async {
         let endpoint = Endpoint::dialler(&credentials, TransportSettings::default()).unwrap();
@@ -293,9 +295,11 @@ fn only_members_announce_revocations_and_only_within_known_layouts() {
         expected.revoke_client("from-2", 1);
         // Node 2 is a member, and node 9 has never joined.
         for (from, below) in [(2, u64::MAX), (9, 1)] {
-            let issued = authority.issue(&Identity::Node(from), Duration::from_secs(3_600));
-            let issued = issued.unwrap();
-            let (pem, key) = (&issued.certificate_pem, &issued.key_pem);
+            let issued = authority
+                .issue(&Identity::Node(from), Duration::from_secs(3_600))
+                .unwrap();
+            let pem = &issued.certificate_pem;
+            let key = &issued.key_pem;
             let credentials = Credentials::from_pem(authority.certificate_pem(), pem, key).unwrap();
             let endpoint = Endpoint::dialler(&credentials, TransportSettings::default()).unwrap();
             let mut peer = endpoint.dial(address, ExpectedPeer::Node(1)).await.unwrap();

@@ -51,7 +51,8 @@ fn enroll_assigns_each_id_and_name_once() {
         assert!(why.contains(says), "{why}");
     }
 
-    let (ca, new) = (cluster.join("ca"), dir.path().join("new"));
+    let ca = cluster.join("ca");
+    let new = dir.path().join("new");
     issue(&ca, "attic", 0, HOUR, &new).unwrap();
     let why = issue(&ca, "cellar", 0, HOUR, &new).unwrap_err().to_string();
     assert!(why.contains("node-1, node-2, node-3, attic"), "{why}");

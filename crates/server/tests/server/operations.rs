@@ -224,8 +224,10 @@ fn the_default_format_of_metrics_is_that_of_prometheus() {
             types.insert(name, kind);
         } else if !line.starts_with("# HELP ") {
             let name = line.split(['{', ' ']).next().expect("a name");
-            let ends = ["_bucket", "_sum", "_count"].iter();
-            let base = ends.filter_map(|end| name.strip_suffix(end)).next();
+            let base = ["_bucket", "_sum", "_count"]
+                .iter()
+                .filter_map(|end| name.strip_suffix(end))
+                .next();
             let is_of_histogram = base.is_some_and(|base| types.get(base) == Some(&"histogram"));
             assert!(
                 types.contains_key(name) || is_of_histogram,
@@ -324,11 +326,11 @@ fn nodes_of_one_process_have_separate_metrics() {
     for at in 0..3 {
         let name = &cluster.report.nodes[at].name;
         let exported = scrape(&cluster, at);
-        let own = exported
+        let own: Vec<_> = exported
             .samples
             .keys()
-            .filter(|sample| sample.starts_with("quorate_node_info"));
-        let own: Vec<_> = own.collect();
+            .filter(|sample| sample.starts_with("quorate_node_info"))
+            .collect();
         assert_eq!(own.len(), 1);
         assert!(own[0].contains(&format!("name=\"{name}\"")), "{own:?}");
     }
@@ -406,8 +408,9 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
             .trim_end_matches('}')
             .split(',')
             .filter(|label| !label.is_empty());
-        let names = labels.map(|label| label.split('=').next().unwrap().to_owned());
-        let names = names.filter(|name| name != "le");
+        let names = labels
+            .map(|label| label.split('=').next().unwrap().to_owned())
+            .filter(|name| name != "le");
         labels_of.entry(name.to_owned()).or_default().extend(names);
     }
     let rows: Vec<String> = exported
@@ -416,8 +419,10 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
         .map(|(name, kind)| {
             let base = name.trim_end_matches("_total").trim_end_matches("_info");
             let help = exported.families[base].1.trim_end_matches('.');
-            let labels = labels_of.get(&name).into_iter().flatten().cloned();
-            let labels = labels
+            let labels = labels_of
+                .get(&name)
+                .into_iter()
+                .flatten()
                 .map(|label| format!("`{label}`"))
                 .collect::<Vec<_>>()
                 .join(", ");

@@ -170,8 +170,10 @@ fn hints_are_handed_off_when_their_target_returns() {
         let url = format!("http://{}/v1/cluster", cluster.report.nodes[0].http);
         let overview: serde_json::Value =
             serde_json::from_str(&send_request("GET", &url, &[], "").body).unwrap();
-        let nodes = overview["nodes"].as_array().unwrap().iter();
-        let hints: Vec<u64> = nodes
+        let hints: Vec<u64> = overview["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
             .filter_map(|node| node["hints"].as_array())
             .map(|hints| hints.iter().map(|of| of["count"].as_u64().unwrap()).sum())
             .collect();

@@ -73,7 +73,8 @@ fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
     let cluster = start();
     for database in 1..=5 {
         let commands = format!("SELECT {database}\nINCR n\nINCR n");
-        let (cluster, commands) = (&cluster, &commands);
+        let cluster = &cluster;
+        let commands = &commands;
         let replies: Vec<String> = std::thread::scope(|scope| {
             let clients: Vec<_> = (0..9)
                 .map(|client| scope.spawn(move || send_request(cluster, client % 3, commands)))
@@ -109,7 +110,8 @@ fn a_delete_with_a_context_leaves_a_later_value() {
         let headers = [("quorate-context", context)];
         cluster.http(2, "DELETE", path, &headers, "").status
     };
-    let (first, second) = (write("SADD k a"), write("SADD k b"));
+    let first = write("SADD k a");
+    let second = write("SADD k b");
     assert_eq!(delete(&first), 412);
     assert_eq!(send_request(&cluster, 0, "SCARD k"), ":2");
     assert_eq!(delete(&second), 204);

@@ -11,13 +11,16 @@ const JSON: (&str, &str) = ("content-type", "application/json");
 fn state(cluster: &Cluster) -> Vec<String> {
     let buckets = cluster.page(0, "/v1/buckets").body;
     let document: Json = serde_json::from_str(&buckets).unwrap();
-    let names = document["buckets"].as_array().unwrap().iter();
-    let listings = names.map(|bucket| {
-        let name = bucket["name"].as_str().unwrap();
-        let listing = cluster.get(0, &format!("{name}/keys?values=true&r=all"));
-        assert_eq!(listing.status, 200, "{listing:?}");
-        listing.body
-    });
+    let listings = document["buckets"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|bucket| {
+            let name = bucket["name"].as_str().unwrap();
+            let listing = cluster.get(0, &format!("{name}/keys?values=true&r=all"));
+            assert_eq!(listing.status, 200, "{listing:?}");
+            listing.body
+        });
     listings.chain([buckets]).collect()
 }
 
@@ -28,7 +31,7 @@ fn a_rejected_request_changes_nothing() {
     let send = |request: &str, header: &str, body: &str| {
         let (method, path) = request.split_once(' ').unwrap();
         let url = format!("http://{}/v1/{path}", cluster.report.nodes[0].http);
-        let headers = Vec::from_iter(header.split_once(": ").into_iter().chain([JSON]));
+        let headers: Vec<_> = header.split_once(": ").into_iter().chain([JSON]).collect();
         send_request(method, &url, &headers, body)
     };
     let one = r#"{"increment": 1}"#;

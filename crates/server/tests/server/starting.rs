@@ -76,7 +76,6 @@ fn a_layout_that_was_edited_is_rejected() {
     node.stop().unwrap();
 }
 
-/// Previews of 0.2.0 wrote such files.
 #[test]
 fn a_layout_file_of_an_unknown_level_is_rejected_and_not_stored() {
     let (_dir, report) = made(1);

@@ -1,4 +1,4 @@
-//! Traces and metrics arrive at an OpenTelemetry collector.
+//! Traces arrive at an OpenTelemetry collector.
 
 use std::sync::{Arc, Mutex};
 
@@ -50,48 +50,39 @@ impl Collector {
         Collector { endpoint, requests }
     }
 
-    /// All spans or metrics that have arrived, each with the name of its node. `path` is that of
-    /// their requests. The other names are those of the lists in the body.
-    fn received(&self, path: &str, [resources, scopes, items]: [&str; 3]) -> Vec<(String, Value)> {
+    /// The received spans of the test's trace, each with the name of its node.
+    fn spans(&self) -> Vec<(String, Value)> {
         let requests = self.requests.lock().unwrap();
-        let mut all = Vec::new();
-        for (_, body) in requests.iter().filter(|(to, _)| to == path) {
-            for resource in body[resources].as_array().unwrap() {
+        let mut spans = Vec::new();
+        for (path, body) in requests.iter() {
+            assert_eq!(path, "/v1/traces");
+            for resource in body["resourceSpans"].as_array().unwrap() {
                 let node = attribute(&resource["resource"], "quorate.node").unwrap();
-                for scope in resource[scopes].as_array().unwrap() {
-                    let items = scope[items].as_array().unwrap();
-                    all.extend(items.iter().map(|item| (node.clone(), item.clone())));
+                for scope in resource["scopeSpans"].as_array().unwrap() {
+                    let received = scope["spans"].as_array().unwrap();
+                    spans.extend(received.iter().map(|span| (node.clone(), span.clone())));
                 }
             }
         }
-        all
-    }
-
-    /// The spans of the test's trace.
-    fn spans(&self) -> Vec<(String, Value)> {
-        let mut spans = self.received("/v1/traces", ["resourceSpans", "scopeSpans", "spans"]);
         spans.retain(|(_, span)| span["traceId"] == TRACE_ID);
         spans
     }
+}
 
-    /// The latest value of a counter on a node, over all its labels.
-    fn counter(&self, node: &str, name: &str) -> Option<f64> {
-        let lists = ["resourceMetrics", "scopeMetrics", "metrics"];
-        let metrics = self.received("/v1/metrics", lists);
-        let mut latest_first = metrics.iter().rev();
-        let (_, found) = latest_first.find(|(of, metric)| of == node && metric["name"] == name)?;
-        let points = found["sum"]["dataPoints"].as_array().unwrap().iter();
-        Some(
-            points
-                .map(|point| point["asDouble"].as_f64().unwrap())
-                .sum(),
-        )
-    }
+/// Returns the value of a counter without labels on the first node.
+fn counter(cluster: &Cluster, name: &str) -> u64 {
+    let url = format!("http://{}/metrics", cluster.report.nodes[0].http);
+    let metrics = send_request("GET", &url, &[], "").body;
+    let prefix = format!("{name} ");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&prefix));
+    value.expect("the metric is exported").parse().unwrap()
 }
 
 fn attribute(of: &Value, name: &str) -> Option<String> {
-    let mut pairs = of["attributes"].as_array()?.iter();
-    let pair = pairs.find(|pair| pair["key"] == name)?;
+    let pair = of["attributes"]
+        .as_array()?
+        .iter()
+        .find(|pair| pair["key"] == name)?;
     Some(pair["value"]["stringValue"].as_str()?.to_owned())
 }
 
@@ -100,7 +91,7 @@ fn attribute(of: &Value, name: &str) -> Option<String> {
 fn a_put_is_one_trace_with_a_span_for_each_replica() {
     let collector = Collector::start();
     let settings = format!("otlp_endpoint = \"{}\"", collector.endpoint);
-    let mut cluster = Cluster::start_with(&plans(3), &settings);
+    let cluster = Cluster::start_with(&plans(3), &settings);
     let traceparent = format!("00-{TRACE_ID}-{CLIENT_SPAN}-01");
     // Without a context, the coordinator may read first, until it has compared itself with the
     // other replicas.
@@ -155,15 +146,9 @@ fn a_put_is_one_trace_with_a_span_for_each_replica() {
     let all = format!("{:?}", collector.requests.lock().unwrap());
     assert!(!all.contains("private") && !all.contains("secret"), "{all}");
 
-    // A node sends its metrics once more when it stops.
-    cluster.stop_node(0);
-    until("the metrics of all nodes", || {
-        let merges = |node| collector.counter(node, "quorate_replica_requests_total");
-        collector.counter("node-1", "quorate_put_bytes_total") == Some(6.0)
-            && merges("node-2").is_some()
-            && merges("node-3").is_some()
+    until("the count of exported spans", || {
+        counter(&cluster, "quorate_spans_exported_total") >= 4
     });
-    assert!(collector.counter("node-1", "quorate_spans_exported_total") >= Some(4.0));
 }
 
 #[test]
@@ -174,11 +159,7 @@ fn without_its_collector_a_node_drops_and_counts_spans() {
     let settings = format!("otlp_endpoint = \"http://{address}\"\notlp_sample_percent = 100");
     let cluster = Cluster::start_with(&plans(1), &settings);
     assert_eq!(cluster.put(0, "b/keys/k", "x").status, 204);
-    let url = format!("http://{}/metrics", cluster.report.nodes[0].http);
     until("dropped spans", || {
-        let metrics = send_request("GET", &url, &[], "").body;
-        let mut lines = metrics.lines();
-        let dropped = lines.find_map(|line| line.strip_prefix("quorate_spans_dropped_total "));
-        dropped.expect("the metric is exported") != "0"
+        counter(&cluster, "quorate_spans_dropped_total") > 0
     });
 }

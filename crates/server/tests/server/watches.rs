@@ -30,8 +30,11 @@ impl Stream {
 
     /// Skips to the next line that contains this text, and returns the line.
     fn until(&mut self, text: &str) -> String {
-        let (began, lines) = (Instant::now(), (&mut self.0).lines().map(Result::unwrap));
-        let mut lines = lines.take_while(|_| began.elapsed() < SOON);
+        let began = Instant::now();
+        let mut lines = (&mut self.0)
+            .lines()
+            .map(Result::unwrap)
+            .take_while(|_| began.elapsed() < SOON);
         let found = lines.find(|line| line.contains(text));
         found.unwrap_or_else(|| panic!("the stream has no {text}"))
     }

@@ -28,8 +28,9 @@ impl KeyspacePurgeChecker {
         }
     }
 
-    /// Checks a status that a node sends. If its region has left the set `default`, it must report
-    /// a keyspace purge as long as it has a record or a hint of the set (rule A11).
+    /// Checks an outgoing status reply. If the sender's region was removed from the default
+    /// keyspace, it must report a keyspace purge as long as it stores a record or hint of that
+    /// keyspace (rule A11).
     fn check_keyspace_purge_report(&self, world: &mut World, from: usize, message: &Message) {
         let (Message::Reply(_, ReplicaReply::Status(status)), Some(node)) =
             (message, &world.cluster.hosts[from].node)
@@ -39,17 +40,24 @@ impl KeyspacePurgeChecker {
         if !world.profile.alters_regions() || !world.fault_log.lost_disks.is_empty() {
             return;
         }
-        let (newest, set) = (node.layouts().newest(), world.cluster.default_set());
-        let own = newest.node(NodeId(from as u64));
-        let has_left = own.is_some_and(|own| !newest.replication(&set).covers(&own.region));
-        let mut reports = status.keyspaces.iter();
-        if !has_left || reports.any(|one| one.keyspace == set.id() && one.keyspace_purge.is_some())
-        {
+        let newest = node.layouts().newest();
+        let keyspace = world.cluster.default_keyspace();
+        let has_left = newest
+            .node(NodeId(from as u64))
+            .is_some_and(|spec| !newest.replication(&keyspace).covers(&spec.region));
+        let reports_purge = status
+            .keyspaces
+            .iter()
+            .any(|report| report.keyspace == keyspace.id() && report.keyspace_purge.is_some());
+        if !has_left || reports_purge {
             return;
         }
         let is_stored = |key: &&String| {
             node.inspect().stored(BUCKET, key).is_some()
-                || node.inspect().hinted_in(BUCKET, 0, key).is_some()
+                || node
+                    .inspect()
+                    .hinted_record_in_generation(BUCKET, 0, key)
+                    .is_some()
         };
         if let Some(key) = self.keys.iter().find(is_stored) {
             world.violations.push(format!(
@@ -60,43 +68,44 @@ impl KeyspacePurgeChecker {
     }
 }
 
-/// Checks that the replicas that alterations have removed lose their data (rule A11).
+/// Checks that nodes delete their data once an alteration removes them as replicas (rule A11).
 pub(crate) fn check_keyspace_purge(world: &mut World) {
     world.run_until(CONVERGE_US, HOST_STATS_US, |world| {
-        left_to_purge(world).is_empty()
+        describe_unpurged_data(world).is_empty()
     });
-    let left = left_to_purge(world);
-    world.violations.extend(left);
+    let violations = describe_unpurged_data(world);
+    world.violations.extend(violations);
 }
 
-/// Describes the records on nodes that are no replicas, and the keyspace purges that nodes report.
-fn left_to_purge(world: &mut World) -> Vec<String> {
+/// Describes the keyspace purges still in progress, and the records still stored on non-replicas.
+fn describe_unpurged_data(world: &mut World) -> Vec<String> {
     let Some(Response::Status(status)) = world.submit_and_wait(Request::Status) else {
         return vec!["at rest, there is no status".to_owned()];
     };
-    let mut left = Vec::new();
+    let mut violations = Vec::new();
     for node in &status.nodes {
-        for set in node
-            .keyspaces
-            .iter()
-            .filter(|set| set.keyspace_purge.is_some())
-        {
-            left.push(format!("at rest, {} is still purging {set:?}", node.name));
+        for keyspace in &node.keyspaces {
+            if keyspace.keyspace_purge.is_some() {
+                violations.push(format!(
+                    "at rest, {} is still purging {keyspace:?}",
+                    node.name
+                ));
+            }
         }
     }
-    // A cleanup cannot find a vnode whose other rows are lost.
+    // Cleanup cannot find a vnode whose other rows were lost.
     if world.scope.may_corrupt() {
-        return left;
+        return violations;
     }
     for (bucket, key, replicas) in keys_with_replicas(world) {
         let is_stored = |node: &Node| node.inspect().stored(&bucket, &key).is_some();
         for (i, host) in world.cluster.hosts.iter().enumerate() {
             if !replicas.contains(&i) && host.node.as_ref().is_some_and(is_stored) {
-                left.push(format!(
+                violations.push(format!(
                     "key {key}: at rest node {i} has it, but is no replica"
                 ));
             }
         }
     }
-    left
+    violations
 }

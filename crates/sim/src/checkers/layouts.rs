@@ -9,7 +9,7 @@ use crate::world::actors::{Checker, Observation};
 
 #[derive(Default)]
 pub(crate) struct LayoutChecker {
-    /// The digest of the layout of each version that any node has used.
+    /// The digest of every layout that any node has used, by version.
     layout_digests: BTreeMap<u64, [u8; 32]>,
 }
 
@@ -19,8 +19,8 @@ impl Checker for LayoutChecker {
             Observation::Tick if world.profile.changes || world.profile.updates => {
                 self.check_layouts(world)
             }
-            // Only the lost nodes may have known that a layout was chosen. The other nodes may then
-            // choose a different layout with the same version.
+            // The destroyed nodes may have been the only ones to know that a layout was chosen. The
+            // survivors may then choose a different layout with the same version.
             Observation::NodesDestroyed => self.layout_digests.clear(),
             _ => {}
         }
@@ -30,7 +30,7 @@ impl Checker for LayoutChecker {
 impl LayoutChecker {
     /// Checks that no two nodes ever use different layouts of the same version.
     fn check_layouts(&mut self, world: &mut World) {
-        let mut split = Vec::new();
+        let mut conflicting_versions = Vec::new();
         for node in world
             .cluster
             .hosts
@@ -44,7 +44,7 @@ impl LayoutChecker {
                     .entry(layout.version())
                     .or_insert(digest);
                 if *known != digest {
-                    split.push(layout.version());
+                    conflicting_versions.push(layout.version());
                 }
             }
         }
@@ -61,7 +61,7 @@ impl LayoutChecker {
                 .events
                 .remove(&NodeEvent::LayoutConflictDetected);
         }
-        for version in split {
+        for version in conflicting_versions {
             world
                 .violations
                 .push(format!("there are two layouts of version {version}"));

@@ -26,9 +26,8 @@ impl Checker for MessageChecker {
     }
 }
 
-/// Checks that no node sends a timestamp from the future, which would win over later
-/// acknowledged writes. This is not checked if several clocks jumped, because their nodes may
-/// have considered each other's clocks right.
+/// Checks that no node sends a future timestamp, which would win over later acknowledged writes.
+/// Skipped if several clocks jumped, because those nodes may have confirmed each other's time.
 fn check_timestamps(world: &mut World, from: usize, message: &Message) {
     let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message else {
         return;
@@ -53,29 +52,28 @@ fn check_timestamps(world: &mut World, from: usize, message: &Message) {
 
 /// Checks that no node is sent a record of a bucket that is restricted to other regions.
 fn check_residency(world: &mut World, to: usize, message: &Message) {
-    // If a disk lost data, its node may have lost the bucket table, and with it the
-    // restriction.
+    // A node that lost data may also have lost its bucket table, and with it the restriction.
     if may_hold_crdt(world, to) || !world.fault_log.lost_disks.is_empty() {
         return;
     }
-    let of = |records: &[KeyRecord]| records.iter().map(|r| r.bucket).collect();
+    let buckets_of = |records: &[KeyRecord]| records.iter().map(|record| record.bucket).collect();
     let buckets: Vec<BucketId> = match message {
         Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
             merge.changes.iter().map(|c| c.bucket).collect()
         }
         Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => match &**request {
-            MaintenanceRequest::Reconcile(request) => of(&request.records),
+            MaintenanceRequest::Reconcile(request) => buckets_of(&request.records),
             _ => return,
         },
         Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {
-            MaintenanceReply::Stream(Some(page)) => of(&page.records),
+            MaintenanceReply::Stream(Some(page)) => buckets_of(&page.records),
             _ => return,
         },
         _ => return,
     };
-    let kinds = KINDS.into_iter();
-    let kinds = kinds.filter(|kind| *kind != BucketKind::MultiValue);
-    let restricted: Vec<BucketId> = kinds
+    let restricted: Vec<BucketId> = KINDS
+        .into_iter()
+        .filter(|kind| *kind != BucketKind::MultiValue)
         .map(|kind| BucketId::new(&crdt::bucket_of(kind), 0))
         .collect();
     if buckets

@@ -16,13 +16,13 @@ use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::host::EPOCH_MS;
 
-/// A coordinator withholds a hint with more sealed chunks until the quorum needs it.
+/// A coordinator withholds a hint with more than this many sealed chunks until the quorum needs it.
 const HINT_CHUNKS_MAX: usize = 4;
 
-/// Requires that all buckets hold counters or maps.
+/// Checks the operation ids of counters. Every bucket in the run must hold counters or maps.
 #[derive(Default)]
 pub(crate) struct OperationIdChecker {
-    /// The ids that any replica has stored, by storage key and total.
+    /// The operation ids that any replica has stored, by storage key and counter total.
     ids: BTreeMap<(Bytes, Dot), IdExpiries>,
     /// The last checked version of each row, by node and storage key.
     checked: BTreeMap<(usize, Bytes), Option<Bytes>>,
@@ -58,8 +58,8 @@ impl Checker for OperationIdChecker {
 
 impl OperationIdChecker {
     fn check_node(&mut self, world: &mut World, node: usize) {
-        // A repair omits the chunks that its replica had, even if the disk is replaced before the
-        // repair arrives. So a node is checked only once it has recovered, and serves reads.
+        // A repair omits the chunks that the replica already had, even if its disk is replaced
+        // before the repair arrives. So check a node only once it has recovered and serves reads.
         let has_recovered = world.cluster.hosts[node].node.as_ref().is_some_and(|node| {
             node.inspect().is_verified() && node.inspect().incomplete_vnodes() == 0
         });
@@ -96,7 +96,7 @@ impl OperationIdChecker {
             }
         }
 
-        // A repair can also cross the silent loss of a record (rule R3 restores the chunks).
+        // A repair can also race with the silent loss of a record (rule R3 restores the chunks).
         let key = Some(key_of(row));
         if world.fault_log.losses.iter().any(|loss| loss.key == key) {
             return;

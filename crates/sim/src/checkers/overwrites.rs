@@ -1,5 +1,5 @@
-//! Invariant checks of plain overwrites: self-contained records, and the headers in Merkle leaves
-//! (decision 51).
+//! Checks the invariants of plain overwrites: self-contained records, and the headers in Merkle
+//! leaves (decision 51).
 
 use quorate_causal::{Dot, DotSet, Record, Sibling};
 use quorate_crdt::{header_of, sole_value, without_data};
@@ -8,7 +8,6 @@ use quorate_storage::{Family, Storage};
 
 use super::convergence::keys_with_replicas;
 use crate::formats::{DIGEST_BYTES, record_row_of};
-use crate::losses::DataLossEvent;
 use crate::record_rows::{key_of, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
@@ -25,32 +24,32 @@ impl Checker for OverwriteChecker {
     }
 }
 
-/// Checks the synced state of all disks while faults happen.
+/// Checks the synced state of all disks during the fault phase.
 fn check_overwrites(world: &mut World) {
-    // In short seeds, this would take most of the time.
-    let is_short = world.profile.linearizable || world.profile.is_about_alterations();
+    // This check would dominate the run time of short seeds.
+    let is_short = world.profile.linearizable || world.profile.targets_alterations();
     if is_short || world.profile.has_only_crdts() || !world.violations.is_empty() {
         return;
     }
     check_headers(world);
-    // A replica that recovers or is being bootstrapped gets values before it adopts a clock.
+    // A recovering or bootstrapping replica receives values before it adopts a dot clock.
     if world.fault_log.lost_disks.is_empty() && !world.profile.changes && !world.profile.retirements
     {
         check_self_contained_records(world);
     }
 }
 
-/// The same after the replicas have converged.
+/// Checks all disks after the replicas have converged.
 fn check_overwrites_at_rest(world: &mut World) {
     check_headers(world);
     check_self_contained_records(world);
 }
 
-/// Checks the synced records of all disks. The header in a leaf must be that of its record, and
-/// no record may have the truncated value of a header.
+/// Checks the synced records of all disks. The header in a Merkle leaf must match its record, and
+/// no record may store the truncated value from a header.
 fn check_headers(world: &mut World) {
     for i in 0..world.cluster.hosts.len() {
-        // Reads from a copy do not change the cache of the disk.
+        // Read from a copy, to leave the disk's cache untouched.
         let disk = world.cluster.hosts[i].disk.copy();
         let storage = disk.open();
         for leaf in disk.keys(Family::Trees) {
@@ -64,21 +63,21 @@ fn check_headers(world: &mut World) {
             let is_stale = !header.is_empty()
                 && header_of(&record).is_none_or(|expected| expected.encode() != header);
             if is_stale || record.live().iter().any(|value| is_truncated(world, value)) {
-                let what = if is_stale {
+                let defect = if is_stale {
                     "a stale header"
                 } else {
                     "a truncated value"
                 };
                 let key = key_of(&row);
-                let why = format!("key {key}: node {i} stores {what}");
-                return world.violations.push(why);
+                let violation = format!("key {key}: node {i} stores {defect}");
+                return world.violations.push(violation);
             }
             count_overwrites(world, &record, !header.is_empty());
         }
     }
 }
 
-/// Whether a value has only the first part of the payload that was sent with its dot.
+/// Whether a value holds only a prefix of the payload that was sent with its dot.
 fn is_truncated(world: &World, value: &Sibling) -> bool {
     let sent = world.sent_values.dots().get(&value.range.dot);
     sent.is_some_and(|(_, whole, _)| {
@@ -88,43 +87,56 @@ fn is_truncated(world: &World, value: &Sibling) -> bool {
     })
 }
 
-/// Counts the states of records, so that tests can require that seeds reach them.
+/// Updates the coverage counters of record states, so that tests can require seeds to reach them.
 fn count_overwrites(world: &mut World, record: &Record, has_header: bool) {
     let awaits_purge = record.needs_purge() && sole_value(record).is_some();
-    for (name, is_so) in [
+    for (name, applies) in [
         ("header", has_header),
         ("self-contained record", record.is_self_contained()),
         ("sole value that awaits a purge", awaits_purge),
     ] {
-        if is_so {
+        if applies {
             world.count(name);
         }
     }
 }
 
-/// Checks the self-contained records of all keys (rule R14). No garbage collection spreads
-/// their tombstones. So each replica with the same value must reject what they remove.
+/// Checks the self-contained records of all keys (rule R14). Garbage collection does not propagate
+/// their tombstones, so every replica that has the same value must reject the dots they remove.
 fn check_self_contained_records(world: &mut World) {
-    let hosts = world.cluster.hosts.iter().enumerate();
-    let nodes = hosts.map(|(i, host)| {
-        host.node
-            .as_ref()
-            .map(|_| world.cluster.peek(i, &host.disk))
-    });
-    let nodes: Vec<Option<Node>> = nodes.collect();
+    let nodes: Vec<Option<Node>> = world
+        .cluster
+        .hosts
+        .iter()
+        .enumerate()
+        .map(|(i, host)| {
+            host.node
+                .as_ref()
+                .map(|_| world.cluster.peek(i, &host.disk))
+        })
+        .collect();
     for (bucket, key, replicas) in keys_with_replicas(world) {
         // The tombstones of a lost record are lost with it.
-        let is_lost = |loss: &DataLossEvent| loss.key.as_ref() == Some(&key);
-        if world.fault_log.losses.iter().any(is_lost) {
+        if world
+            .fault_log
+            .losses
+            .iter()
+            .any(|loss| loss.key.as_ref() == Some(&key))
+        {
             continue;
         }
-        let records = replicas.into_iter().filter_map(|i| {
-            let node = nodes[i].as_ref()?;
-            let record = Record::decode(&node.inspect().stored(&bucket, &key)?).ok()?;
-            Some((i, node, record))
-        });
-        let records: Vec<(usize, &Node, Record)> = records.collect();
-        for (holder, _, whole) in records.iter().filter(|one| one.2.is_self_contained()) {
+        let records: Vec<(usize, &Node, Record)> = replicas
+            .into_iter()
+            .filter_map(|i| {
+                let node = nodes[i].as_ref()?;
+                let record = Record::decode(&node.inspect().stored(&bucket, &key)?).ok()?;
+                Some((i, node, record))
+            })
+            .collect();
+        for (holder, _, whole) in records
+            .iter()
+            .filter(|(_, _, record)| record.is_self_contained())
+        {
             for (i, node, record) in &records {
                 let mut values = whole.live().iter().filter(|value| !value.is_expiry());
                 if !values.any(|value| record.find(value.range.dot).is_some()) {
@@ -132,7 +144,7 @@ fn check_self_contained_records(world: &mut World) {
                 }
                 let mut lacking = whole.tombstones().clone();
                 lacking.subtract(record.tombstones());
-                if let Some(dot) = first_unseen(world, node, &bucket, &key, &lacking) {
+                if let Some(dot) = first_unseen_dot(world, node, &bucket, &key, &lacking) {
                     world.violations.push(format!(
                         "key {key}: node {i} would accept {dot}, although it has the value of \
                          node {holder}, whose self-contained record removes it"
@@ -143,25 +155,25 @@ fn check_self_contained_records(world: &mut World) {
     }
 }
 
-/// A dot of a key among these tombstones that a node has not seen. Their intervals also have
-/// the counters of other keys.
-fn first_unseen(
+/// Returns the first dot of `key` in `tombstones` that the node has not seen. Tombstone intervals
+/// also span the counters of other keys, which are skipped.
+fn first_unseen_dot(
     world: &World,
     node: &Node,
     bucket: &str,
     key: &str,
-    among: &DotSet,
+    tombstones: &DotSet,
 ) -> Option<Dot> {
-    if among.is_empty() {
+    if tombstones.is_empty() {
         return None;
     }
     let generation = node.generation_of(bucket);
-    let seen = node.inspect().seen_of(bucket, generation, key).ok()?;
-    let of_key = world
+    let seen = node.inspect().seen_dots(bucket, generation, key).ok()?;
+    world
         .sent_values
         .dots()
         .iter()
-        .filter(|(_, (at, ..))| at == key);
-    let mut dots = of_key.map(|(dot, _)| *dot);
-    dots.find(|dot| among.contains(*dot) && !seen.contains(*dot))
+        .filter(|(_, (sent_key, ..))| sent_key == key)
+        .map(|(dot, _)| *dot)
+        .find(|dot| tombstones.contains(*dot) && !seen.contains(*dot))
 }

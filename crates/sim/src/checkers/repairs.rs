@@ -33,8 +33,8 @@ impl RepairChecker {
         }
     }
 
-    /// The values that a node stores for its corrupt keys, which it has to repair. Values with a
-    /// TTL are left out, because they may expire at any time.
+    /// Returns the values that a node stores under keys awaiting corruption repair. Values with a
+    /// TTL are omitted, because they may expire at any time.
     fn values_to_repair(&self, world: &World, i: usize) -> Vec<(String, Dot)> {
         let Some(node) = &world.cluster.hosts[i].node else {
             return Vec::new();
@@ -44,7 +44,7 @@ impl RepairChecker {
             if !node.inspect().has_corrupt_record(BUCKET, key) {
                 continue;
             }
-            let Some(record) = readable_part(world, i, key) else {
+            let Some(record) = readable_record(world, i, key) else {
                 continue;
             };
             let live = record.live().iter().filter(|s| s.expiry.at_ms().is_none());
@@ -54,8 +54,8 @@ impl RepairChecker {
     }
 }
 
-/// The record of a key, or the delta in its head if only its snapshot is damaged.
-fn readable_part(world: &World, i: usize, key: &str) -> Option<Record> {
+/// Returns a key's record, or the delta in its head row if only the snapshot is damaged.
+fn readable_record(world: &World, i: usize, key: &str) -> Option<Record> {
     let host = &world.cluster.hosts[i];
     let node = host.node.as_ref()?;
     if let Some(stored) = node.inspect().stored(BUCKET, key) {
@@ -63,16 +63,18 @@ fn readable_part(world: &World, i: usize, key: &str) -> Option<Record> {
     }
     let bucket = BucketId::new(BUCKET, node.generation_of(BUCKET));
     let suffix = [&bucket.0, key.as_bytes()].concat();
-    let rows = host.disk.keys(Family::Records);
-    let row = rows.iter().find(|row| row.ends_with(&suffix))?;
-    Some(Head::peek(&host.disk, row)?.delta)
+    let row = host
+        .disk
+        .keys(Family::Records)
+        .into_iter()
+        .find(|row| row.ends_with(&suffix))?;
+    Some(Head::peek(&host.disk, &row)?.delta)
 }
 
-/// Checks a node's corrupt keys after it has handled a message. `before` has the values that
-/// the node stored for these keys before. The node must still have each value, or a tombstone
-/// for it. Otherwise a repair has lost a write.
+/// Checks that handling a message lost no write to a corrupt key. The node must still have each
+/// value in `before`, or a tombstone for it.
 fn check_repairs(world: &mut World, i: usize, before: &[(String, Dot)]) {
-    // A drop of the bucket removes the values too.
+    // A bucket drop also removes the values.
     if before.is_empty() || world.actors.has_drops() {
         return;
     }
@@ -80,7 +82,7 @@ fn check_repairs(world: &mut World, i: usize, before: &[(String, Dot)]) {
         return;
     }
     for (key, dot) in before {
-        let stored = readable_part(world, i, key);
+        let stored = readable_record(world, i, key);
         let is_known =
             |record: &Record| record.find(*dot).is_some() || record.tombstones().contains(*dot);
         if !stored.as_ref().is_some_and(is_known) {

@@ -1,23 +1,23 @@
-//! Rules for the responses to all clients:
+//! Checks the responses to all clients:
 //!
-//! - A request gets one response, unless its node stops or its client leaves.
-//! - The response is one that such a request can have.
-//! - A response shows only content of the bucket's kind.
-//! - If an operation adds something to a counter, set or map, and its client asks for the value,
-//!   the response shows a value, unless the value may have expired.
+//! - Each request gets exactly one response, unless its node stops or its client disconnects.
+//! - The response type is valid for the request.
+//! - A response contains only content of the bucket's kind.
+//! - An operation that adds to a counter, set or map returns a value if the client requested it,
+//!   unless the value may have expired.
 
 use quorate_crdt::Operation;
 use quorate_protocol::{
     Action, BucketKind, Change, KeyContent, KeyResponse, KeyWrite, Request, Response,
 };
 
-use crate::formats::plain;
+use crate::formats::unwrap_response;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::rpc::{InFlightRequest, NodeResponse};
 
-/// The shortest lifetime of a value, in microseconds. It counts from the time when a node gets the
-/// request, although the write may have to wait for a read in all regions.
+/// The shortest TTL of any value, in microseconds. It starts when a node receives the request, even
+/// if the write must first wait for a read in all regions.
 const LIFETIME_US_MIN: u64 = 1_000_000;
 
 /// Whether an operation adds something and removes nothing.
@@ -33,12 +33,14 @@ fn only_adds(operation: &Operation) -> bool {
 
 /// Whether a key certainly has a value after this change, unless the value has expired.
 fn leaves_a_value(change: &Change) -> bool {
-    let mut operations = change.operations.iter();
-    operations.all(|bytes| Operation::decode(bytes).is_ok_and(|operation| only_adds(&operation)))
+    change
+        .operations
+        .iter()
+        .all(|bytes| Operation::decode(bytes).is_ok_and(|operation| only_adds(&operation)))
 }
 
-/// Whether the content is of the kind of its bucket. The names of buckets with counters, sets and
-/// maps end with their kind. The bucket of the collections has the kind `redis`.
+/// Whether the content matches its bucket's kind. CRDT bucket names end with their kind, and the
+/// collections bucket has kind `redis`.
 fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
     let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_crdt());
     let kind = if bucket.ends_with("collections") {
@@ -52,9 +54,9 @@ fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
     }
 }
 
-/// Whether a successful write can have this response about one of its keys. If the coordinator
-/// could not store its own copy, the response lacks the values although the client asked for them.
-fn can_respond(
+/// Whether this per-key response is valid for a successful write. If the coordinator's local write
+/// failed, the response omits the values even though the client requested them.
+fn is_valid_key_response(
     action: &Action,
     return_body: bool,
     may_have_expired: bool,
@@ -74,9 +76,9 @@ fn can_respond(
     }
 }
 
-/// Whether a request can have this response. `may_have_expired` says whether a value may have
-/// expired since the node got the request.
-fn is_possible(request: &Request, may_have_expired: bool, response: &Response) -> bool {
+/// Whether `response` is valid for `request`. `may_have_expired` is true if a value may have
+/// expired since the node received the request.
+fn is_valid_response(request: &Request, may_have_expired: bool, response: &Response) -> bool {
     match (request, response) {
         // Every running node knows its status.
         (Request::Status, _) => matches!(response, Response::Status(_)),
@@ -88,15 +90,15 @@ fn is_possible(request: &Request, may_have_expired: bool, response: &Response) -
             _ => false,
         },
         (Request::Write(write), Response::Keys(keys) | Response::FencedKeys { keys, .. }) => {
-            let is_possible = |(key, response): (&KeyWrite, &KeyResponse)| {
-                can_respond(
+            let is_valid = |(key, response): (&KeyWrite, &KeyResponse)| {
+                is_valid_key_response(
                     &key.action,
                     write.options.return_body,
                     may_have_expired,
                     response,
                 ) && !matches!(response, KeyResponse::Found(c) if !has_right_kind(&key.bucket, c))
             };
-            write.keys.len() == keys.len() && write.keys.iter().zip(keys).all(is_possible)
+            write.keys.len() == keys.len() && write.keys.iter().zip(keys).all(is_valid)
         }
         (Request::Write(write), Response::Lock(_)) => {
             matches!(write.keys[0].action, Action::Lock(_))
@@ -128,18 +130,20 @@ impl Checker for ResponseChecker {
 
 /// Checks that a response is the first one for its request, and matches it.
 fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&InFlightRequest>) {
-    let (i, caller, response) = (responded.node, responded.caller, &responded.response);
+    let i = responded.node;
+    let caller = responded.caller;
+    let response = &responded.response;
     let Some(pending) = request else {
         world.violations.push(format!(
             "node {i} answered request {caller}, which has its response already: {response:?}"
         ));
         return;
     };
-    let inner = plain(response);
+    let inner = unwrap_response(response);
     let response = inner.as_ref().unwrap_or(response);
     let may_have_expired =
         world.now - pending.at >= LIFETIME_US_MIN || !world.fault_log.clocks_jumped.is_empty();
-    if !is_possible(&pending.request, may_have_expired, response) {
+    if !is_valid_response(&pending.request, may_have_expired, response) {
         world.violations.push(format!(
             "node {i} answered {:?} from {} with {response:?} at {}",
             pending.request, pending.at, world.now
@@ -147,11 +151,11 @@ fn check_response(world: &mut World, responded: &NodeResponse, request: Option<&
     }
 }
 
-/// Checks that nodes have responded to all requests. `of` selects one node.
-fn check_all_responded(world: &mut World, of: Option<usize>) {
+/// Checks that all nodes, or just `only_node`, have responded to every request.
+fn check_all_responded(world: &mut World, only_node: Option<usize>) {
     for ((i, _), pending) in &world.requests.open {
         let is_running = world.cluster.running_epoch(*i) == Some(pending.epoch);
-        if is_running && !pending.is_left && of.is_none_or(|of| of == *i) {
+        if is_running && !pending.is_left && only_node.is_none_or(|node| node == *i) {
             world.violations.push(format!(
                 "node {i} has not answered {:?} from {}",
                 pending.request, pending.at

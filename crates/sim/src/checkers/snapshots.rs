@@ -1,11 +1,11 @@
 //! Checks the rows of large records, and the record cache (decision 63):
 //!
-//! - A head has its snapshot, and the digest and the entry count of their merge.
-//! - A cache entry that has the stored head equals this merge.
+//! - Every head row has a snapshot, and stores the digest and entry count of the merged record.
+//! - A cache entry for the currently stored head equals the merged record.
 //! - A small, deleted or purged record has no snapshot.
 //!
-//! Only a key whose rows a fault has damaged may lack one of them. The checker only peeks at disks,
-//! so it changes no trace.
+//! A row may be missing only if a fault damaged that key. The checker reads disks without side
+//! effects, so it does not affect the trace.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use quorate_node::RecordCacheStats;
 use quorate_storage::Family;
 
 use crate::profile::Mutant;
-use crate::record_rows::{Head, entries_of, key_of, peek_record};
+use crate::record_rows::{Head, entry_count, key_of, peek_record};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
@@ -68,7 +68,7 @@ struct VerifiedRecord {
 }
 
 impl NodeChecker {
-    /// Checks all cache entries, if the last input has used the cache.
+    /// Checks all record cache entries, if the last input used the cache.
     fn check_cache(&mut self, world: &mut World, i: usize) -> Result<(), String> {
         let node = world.cluster.hosts[i].node.as_ref();
         let stats = node.map_or(self.stats, |node| node.record_cache_stats());
@@ -86,10 +86,10 @@ impl NodeChecker {
             }
             let is_correct = match self.verify(world, i, row, head, &mut counts)? {
                 Some(stored) => stored == cached,
-                None => Head::decode(head).is_some_and(|head| describes(&head, cached)),
+                None => Head::decode(head).is_some_and(|head| head_matches_record(&head, cached)),
             };
             if !is_correct {
-                return Err(violation(
+                return Err(format_violation(
                     world,
                     i,
                     row,
@@ -121,8 +121,8 @@ impl NodeChecker {
         Ok(())
     }
 
-    /// Checks that `stored` is the head of the snapshot in this row, and returns their merge.
-    /// `None` if a fault has damaged them. Adds the coverage counters of a new head to `counts`.
+    /// Checks that the head `stored` matches the row's snapshot, and returns the merged record, or
+    /// `None` if a fault damaged either. For a new head, appends its coverage counters to `counts`.
     fn verify(
         &mut self,
         world: &World,
@@ -134,14 +134,15 @@ impl NodeChecker {
         let previous = self.verified.get(row);
         if previous.is_none_or(|previous| previous.head != stored) {
             let Some(head) = Head::decode(stored) else {
-                return require_damage(world, i, row, "a snapshot of a small record")
+                return fail_unless_damaged(world, i, row, "a snapshot of a small record")
                     .map(|()| None);
             };
             let Some(record) = peek_record(&world.cluster.hosts[i].disk, row) else {
-                return require_damage(world, i, row, "a head without its snapshot").map(|()| None);
+                return fail_unless_damaged(world, i, row, "a head without its snapshot")
+                    .map(|()| None);
             };
-            if !describes(&head, &record) {
-                return Err(violation(
+            if !head_matches_record(&head, &record) {
+                return Err(format_violation(
                     world,
                     i,
                     row,
@@ -165,8 +166,8 @@ impl NodeChecker {
     }
 }
 
-fn describes(head: &Head, record: &Record) -> bool {
-    head.digest == record.digest() && head.entries == entries_of(record)
+fn head_matches_record(head: &Head, record: &Record) -> bool {
+    head.digest == record.digest() && head.entries == entry_count(record)
 }
 
 fn count_cache_use(world: &mut World, before: RecordCacheStats, after: RecordCacheStats) {
@@ -190,13 +191,14 @@ fn check_no_snapshot_is_missing(world: &World, i: usize) -> Result<(), String> {
     let disk = &world.cluster.hosts[i].disk;
     for row in disk.keys(Family::Records) {
         if disk.peek(Family::Snapshots, &row).is_none() && Head::peek(disk, &row).is_some() {
-            require_damage(world, i, &row, "a head without its snapshot")?;
+            fail_unless_damaged(world, i, &row, "a head without its snapshot")?;
         }
     }
     Ok(())
 }
 
-/// Checks a running node at rest, when its bucket purges and vnode cleanups have ended.
+/// Checks that every snapshot has a head. Call this at rest, after bucket purges and vnode cleanups
+/// have finished.
 fn check_no_snapshot_is_orphaned(world: &World, i: usize) -> Result<(), String> {
     let host = &world.cluster.hosts[i];
     if host.node.is_none() {
@@ -206,21 +208,25 @@ fn check_no_snapshot_is_orphaned(world: &World, i: usize) -> Result<(), String> 
         if host.disk.peek(Family::Snapshots, &row).is_some()
             && Head::peek(&host.disk, &row).is_none()
         {
-            require_damage(world, i, &row, "a snapshot without a head")?;
+            fail_unless_damaged(world, i, &row, "a snapshot without a head")?;
         }
     }
     Ok(())
 }
 
 /// Reports a violation, unless a fault has damaged a row of this key.
-fn require_damage(world: &World, i: usize, row: &[u8], what: &str) -> Result<(), String> {
+fn fail_unless_damaged(world: &World, i: usize, row: &[u8], defect: &str) -> Result<(), String> {
     let key = Some(key_of(row));
     if world.fault_log.losses.iter().any(|loss| loss.key == key) {
         return Ok(());
     }
-    Err(violation(world, i, row, what))
+    Err(format_violation(world, i, row, defect))
 }
 
-fn violation(world: &World, i: usize, row: &[u8], what: &str) -> String {
-    format!("key {}: node {i} has {what} at {}", key_of(row), world.now)
+fn format_violation(world: &World, i: usize, row: &[u8], defect: &str) -> String {
+    format!(
+        "key {}: node {i} has {defect} at {}",
+        key_of(row),
+        world.now
+    )
 }

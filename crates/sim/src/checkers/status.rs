@@ -1,5 +1,5 @@
-//! An operator who often asks for the cluster status. Every running node must respond, regardless
-//! of other failures. The operator also asks for the layouts and buckets, and for repairs.
+//! An operator who polls the cluster status. Every running node must respond, regardless of other
+//! failures. The operator also lists layouts and buckets, and requests repairs.
 
 use quorate_protocol::{ClusterStatus, RepairRequest, Request, Response};
 use rand::Rng;
@@ -7,8 +7,8 @@ use rand::Rng;
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 
-/// One in this many requests asks for a repair. Repairs are rare, because they start an exchange at
-/// once, which hides earlier failures.
+/// One in this many requests is a repair. Repairs are rare because they immediately start an
+/// anti-entropy exchange, which masks earlier failures.
 const REPAIR_ONE_IN: u64 = 16;
 
 pub(crate) struct StatusChecker;
@@ -27,7 +27,7 @@ impl Checker for StatusChecker {
     }
 }
 
-/// Asks a random node for the cluster status, or sometimes for something else.
+/// Sends a status request, or occasionally another admin request, to a random node.
 fn request_status(world: &mut World) {
     let node = world.rng.random_range(0..world.cluster.hosts.len());
     let partition = (world.queue.sequence() / REPAIR_ONE_IN
@@ -42,8 +42,8 @@ fn request_status(world: &mut World) {
     world.send_own_request(0, node, request);
 }
 
-/// Checks that the status lists every node once, either with its status or as silent. The asked
-/// node must be listed with its status.
+/// Checks that the status lists every node exactly once, as either responsive or silent. The
+/// coordinator must list itself as responsive.
 fn check_status(world: &mut World, coordinator: usize, status: &ClusterStatus) {
     let responded = status.nodes.iter().map(|node| node.name.clone());
     let mut all: Vec<String> = responded.chain(status.silent.iter().cloned()).collect();
@@ -51,14 +51,14 @@ fn check_status(world: &mut World, coordinator: usize, status: &ClusterStatus) {
     let layout = world.cluster.settled_layout.nodes().iter();
     let mut expected: Vec<String> = layout.map(|node| node.name.clone()).collect();
     expected.sort();
-    let own = status
+    let lists_itself = status
         .nodes
         .iter()
         .any(|node| node.id == coordinator as u64);
     // While the layout changes, nodes may use different layouts, so their lists differ. A node
     // that is in no layout still lists itself.
     let differs = all != expected && !world.profile.changes;
-    if differs || !own {
+    if differs || !lists_itself {
         world.violations.push(format!(
             "node {coordinator} did not list exactly the nodes that exist: {status:?}"
         ));

@@ -11,13 +11,13 @@ impl Checker for StorageChecker {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
             Observation::Started(i, node) => check_stored_hashes(world, i, node),
-            Observation::Finished => check_work(world),
+            Observation::Finished => check_bytes_read(world),
             _ => {}
         }
     }
 }
 
-/// Checks a node that has just started. If it uses stored sums, they must count its keys.
+/// Checks that the stored Merkle sums, if a newly started node uses them, match its key count.
 fn check_stored_hashes(world: &mut World, i: usize, node: &Node) {
     let counted = node.inspect().keys_held();
     if counted.is_some() && !world.scope.may_corrupt() && counted != node.inspect().keys_stored() {
@@ -28,10 +28,10 @@ fn check_stored_hashes(world: &mut World, i: usize, node: &Node) {
     }
 }
 
-/// Checks how much nodes have read from their disks for one input.
-fn check_work(world: &mut World) {
+/// Checks that no node read too many bytes from disk while handling a single input.
+fn check_bytes_read(world: &mut World) {
     let (bytes, node, at) = world.stats.most_read;
-    if world.stats.has_read_too_much() {
+    if world.stats.exceeds_read_limit() {
         world.violations.push(format!(
             "node {node} read {bytes} bytes from its disk for one input at {at}"
         ));

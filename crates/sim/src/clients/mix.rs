@@ -1,4 +1,4 @@
-//! Draws from a seed which operations its clients do, and how often.
+//! The random operation mix of a seed's clients.
 
 use quorate_crdt::KeyGrouping;
 use quorate_protocol::Quorum;
@@ -9,7 +9,7 @@ use rand_chacha::ChaCha12Rng;
 use crate::clients::{BUCKET, GROUP_BY};
 use crate::profile::Profile;
 
-/// The mix of operations of a seed's clients.
+/// The operations that a seed's clients perform, and their probabilities.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OperationMix {
     pub(crate) clients: usize,
@@ -25,30 +25,29 @@ pub(crate) struct OperationMix {
     pub(crate) blind_deletes: f64,
     /// Chance that a put has no context although its client has one.
     pub(crate) blind_puts: f64,
-    /// Chance that a write uses a random one of the contexts that the client remembers, instead of
-    /// the latest.
+    /// Chance that a write uses a random earlier context instead of the latest one.
     pub(crate) stale_contexts: f64,
     /// Chance that an operation is a listing of the whole bucket.
     pub(crate) lists: f64,
-    /// Chance that the response to a put is to show the values of the key.
+    /// Chance that a put requests the key's values in its response.
     pub(crate) bodies: f64,
     /// Chance that a write has a condition.
     pub(crate) conditions: f64,
-    /// Chance that an operation asks for an explanation.
+    /// Chance that an operation sets the `explain` option.
     pub(crate) explanations: f64,
-    /// Chance that an operation sets its own quorum.
+    /// Chance that an operation uses random quorums.
     pub(crate) odd_quorums: f64,
-    /// Whether all other operations use `w` = 1 and `r` = `n` instead of majorities. Consistency is
-    /// the same, but replicas differ more and for longer, so reads have more to merge.
+    /// Whether all other operations use `w` = 1 and `r` = `n` instead of majorities. The guarantees
+    /// are the same, but replicas diverge further and for longer, so reads have more to merge.
     pub(crate) lopsided: bool,
-    /// Whether all operations use `local_quorum`. The fields about other quorums do not apply then.
+    /// Whether all operations use `local_quorum`, which overrides the other quorum fields.
     pub(crate) is_local: bool,
-    /// Whether the number of replicas changes. See [`OperationMix::quorum`].
+    /// Whether clients use named quorums, because the replication factor changes. See
+    /// [`OperationMix::quorum`].
     pub(crate) has_named_quorums: bool,
     /// Chance that an operation needs responses from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
-    /// Chance that an operation specifies whether fallbacks may take part, and chance that it then
-    /// allows them.
+    /// Chance that an operation sets the `sloppy` option, and chance that it sets it to true.
     pub(crate) sloppiness: (f64, f64),
     /// Chance that an operation drops the bucket.
     pub(crate) drops: f64,
@@ -60,12 +59,12 @@ pub(crate) struct OperationMix {
     pub(crate) sessions: f64,
     /// Chance that a put without a condition stores several values at once.
     pub(crate) restores: f64,
-    /// Chance that a put has the condition `Unchanged`. Its coordinator then rejects it if it knows
-    /// of a value that the client has not seen.
+    /// Chance that a put has the condition `Unchanged`, so that its coordinator rejects it on
+    /// finding a value that the client has not seen.
     pub(crate) exclusive: f64,
-    /// Chance that a put without a context asks to keep all values, by an empty context.
+    /// Chance that a put without a context sends an empty one, to keep all existing values.
     pub(crate) keeps: f64,
-    /// Whether clients make the bucket one with groups. All keys are then in one group.
+    /// Whether clients set `group_by` on the bucket. All keys then belong to one group.
     pub(crate) has_groups: bool,
     /// In a bucket with groups, the chance that a put is a batch.
     pub(crate) batches: f64,
@@ -117,12 +116,12 @@ impl OperationMix {
             has_groups: seed % 3 == 1,
             batches: 0.2,
         };
-        if profile.is_about_alterations() {
-            // After drops and expiry times, a run would have to rest for minutes.
+        if profile.targets_alterations() {
+            // Drops and TTLs would add minutes of settling time to the run.
             (mix.drops, mix.ttls, mix.expires, mix.has_groups) = (0.0, 0.0, 0.0, false);
         }
-        if profile.is_about_alterations() || profile.mixed {
-            // Ten operations a second leave time for several changes of the layout.
+        if profile.targets_alterations() || profile.mixed {
+            // Ten operations per second leave time for several layout changes.
             mix.think_us = mix.clients as u64 * 100_000;
         }
         if profile.drops {
@@ -134,13 +133,13 @@ impl OperationMix {
             mix.sloppiness = (1.0, 0.3);
         }
         if mix.has_groups {
-            mix.rename_keys(layout);
+            mix.use_grouped_keys(layout);
         }
         mix
     }
 
-    /// The quorum that a client sends for a number of replicas in the history. If the number of
-    /// replicas changes, the history counts as if there were three.
+    /// Converts a replica count in the history to the quorum that the client sends. If the
+    /// replication factor changes, the history counts as if it were always three.
     pub(crate) fn quorum(&self, count: usize) -> Quorum {
         match count {
             2 if self.has_named_quorums => Quorum::Majority,
@@ -149,28 +148,32 @@ impl OperationMix {
         }
     }
 
-    /// Lets clients write and list groups so often that a listing meets several batches.
-    pub(crate) fn meet_batches(&mut self) {
-        (self.think_us, self.lists, self.batches) = (5_000, 0.3, 0.7);
+    /// Makes batches and listings so frequent that each listing overlaps several batches.
+    pub(crate) fn use_frequent_batches(&mut self) {
+        self.think_us = 5_000;
+        self.lists = 0.3;
+        self.batches = 0.7;
     }
 
     /// Enables `local_quorum`, with enough clients that some progress while others wait for paused
     /// nodes.
     pub(crate) fn use_local_quorums(&mut self) {
-        (self.is_local, self.clients, self.think_us) = (true, 16, 150_000);
+        self.is_local = true;
+        self.clients = 16;
+        self.think_us = 150_000;
     }
 
-    /// Replaces the keys with keys of one group. Only keys in the same partition as their group are
-    /// used, so that the simulator knows the replicas of a key whether or not the bucket has groups
-    /// at the moment.
-    fn rename_keys(&mut self, layout: &Layout) {
+    /// Replaces the keys with keys of a single group. Each key hashes to the same partition as the
+    /// group, so its replicas are the same whether or not the bucket currently has `group_by` set.
+    fn use_grouped_keys(&mut self, layout: &Layout) {
         let partition = |key: &str, grouping: KeyGrouping| {
-            let (bucket, key) = grouping.placed_by(BUCKET, key);
+            let (bucket, key) = grouping.partition_key(BUCKET, key);
             layout.partition_of(bucket, &key)
         };
         let grouped = |key: &str| partition(key, KeyGrouping::Separator(GROUP_BY.into()));
-        let names = (0..).map(|number| format!("key{GROUP_BY}{number:04}"));
-        let mut names = names.filter(|key| partition(key, KeyGrouping::None) == grouped(key));
+        let mut names = (0..)
+            .map(|number| format!("key{GROUP_BY}{number:04}"))
+            .filter(|key| partition(key, KeyGrouping::None) == grouped(key));
         for key in &mut self.keys {
             *key = names.next().expect("there is no last number");
         }

@@ -1,5 +1,5 @@
-//! The clients of a seed. Each does one operation at a time, remembers what it read, and records
-//! its operations and their responses.
+//! The clients of the register workload. Each runs one operation at a time, remembers the contexts
+//! it has read, and records its operations and their responses.
 
 mod mix;
 
@@ -25,17 +25,16 @@ pub(crate) const BUCKET: &str = "sim";
 /// Maximum difference between two clocks, in microseconds. It is much smaller than in a real
 /// cluster, so that nodes can delete expired values while a seed runs.
 pub(crate) const SKEW_US: u64 = 1_500_000;
-/// The longest timeout of a request, in milliseconds. It is much shorter than in a real cluster, so
-/// that tombstones are garbage-collected while a seed runs.
+/// The maximum request timeout, in milliseconds. It is much shorter than in a real cluster, so that
+/// tombstones are garbage-collected during a run.
 pub(crate) const TIMEOUT_MS_MAX: u32 = 3_000;
 /// Maximum TTL of a value that may expire while a seed runs, in milliseconds.
 pub(crate) const TTL_MS_MAX: u64 = 30_000;
-/// The TTL of a value that does not expire while a seed runs, in milliseconds. It is so long that
-/// this holds even if a clock is wrong by a year.
+/// A TTL that never elapses during a run, even if a clock is off by a year. In milliseconds.
 pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
-/// The number of replicas among which the oracle counts the quorums `1`, `quorum` and `all`.
+/// The replication factor that the oracle assumes for the quorums `1`, `quorum` and `all`.
 pub(crate) const NOMINAL_N: usize = 3;
-/// The separator of groups.
+/// The bucket's `group_by` separator.
 const GROUP_BY: &str = "-";
 /// Chance that an operation sets `group_by`. Nodes accept this only if it creates an empty bucket.
 const REGROUPS: f64 = 0.03;
@@ -44,41 +43,43 @@ const REGROUPS: f64 = 0.03;
 #[derive(Clone, Debug)]
 struct ReadContext {
     context: Bytes,
-    /// The values that the response showed, or that the client wrote. The context covers them.
+    /// The values that the response returned or the client wrote. The context covers them.
     values: Vec<u64>,
     /// The dots of these values, in the same order. The response to a put has no dots.
     dots: Vec<String>,
 }
 
 impl ReadContext {
-    /// The values visible in a response with these siblings.
-    fn of(siblings: &[LiveValue], context: Bytes) -> Self {
-        let number = |s: &LiveValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
+    /// Parses the numeric values and the dots of a response's siblings.
+    fn from_siblings(siblings: &[LiveValue], context: Bytes) -> Self {
         ReadContext {
             context,
-            values: siblings.iter().filter_map(number).collect(),
+            values: siblings
+                .iter()
+                .filter_map(|sibling| std::str::from_utf8(&sibling.value.data).ok()?.parse().ok())
+                .collect(),
             dots: siblings.iter().map(|s| s.dot.clone()).collect(),
         }
     }
 
-    /// The client's view of a key after this response, if it names any value. `own` are the values
-    /// that the client wrote.
-    fn after(response: &KeyResponse, own: Vec<u64>) -> Option<Self> {
+    /// Returns the client's view of a key after this response, or `None` if the response has no
+    /// context. `written` holds the values that the client wrote.
+    fn from_response(response: &KeyResponse, written: Vec<u64>) -> Option<Self> {
         match response {
             KeyResponse::Written { context } if !context.is_empty() => Some(ReadContext {
                 context: context.clone(),
-                values: own,
+                values: written,
                 dots: Vec::new(),
             }),
             KeyResponse::Found(KeyContent::Values { siblings, context }) => {
-                Some(ReadContext::of(siblings, context.clone()))
+                Some(ReadContext::from_siblings(siblings, context.clone()))
             }
             _ => None,
         }
     }
 
     /// The context of a client that has seen no value.
-    fn nothing() -> Self {
+    fn empty() -> Self {
         ReadContext {
             context: Bytes::new(),
             values: Vec::new(),
@@ -93,41 +94,41 @@ pub(crate) struct ReplicaCounts {
     pub(crate) fallbacks: usize,
 }
 
-/// One client.
+/// A simulated client, with at most one operation in flight.
 #[derive(Debug)]
 pub(crate) struct Client {
-    /// The client's number.
+    /// The client's index in the history.
     process: usize,
-    /// The latest responses that the client got for each key, oldest first.
+    /// The most recent read contexts per key, oldest first.
     contexts: BTreeMap<String, Vec<ReadContext>>,
-    /// The operation under way. Its outcome is not known yet.
+    /// The operation in flight, whose outcome is not yet known.
     pub(crate) busy: Option<Operation>,
-    /// Whether that operation asks for an explanation.
+    /// Whether the operation in flight has the `explain` option.
     pub(crate) explains: bool,
-    /// If that operation is a listing, the page that the client waits for.
+    /// The pending page request, if the operation in flight is a listing.
     page: Option<ListRequest>,
-    /// The keys of that listing with their values, if the client asked for the values.
+    /// The keys and values that the current listing has returned, if values were requested.
     listed: Vec<(String, ReadContext)>,
-    /// Whether that listing had more than one page.
+    /// Whether the current listing has more than one page.
     has_turned: bool,
     /// Whether the last response was "bucket not found". The client then creates the bucket again.
     lacks_bucket: bool,
-    /// The number of values that the operation writes in addition to the first. Each of them counts
-    /// as a put, and gets the next operation number.
+    /// The number of values that the operation writes after the first. Each counts as a put, with
+    /// the next operation id.
     pub(crate) extra_values: u64,
-    /// The other writes of that operation, if it is a batch.
+    /// The remaining writes of the operation in flight, if it is a batch.
     pub(crate) batch: Vec<Operation>,
     session: Option<Session<Bytes>>,
 }
 
-/// How many responses a client remembers for each key.
+/// How many read contexts a client remembers per key.
 const CONTEXTS_KEPT: usize = 4;
 
 impl Client {
     pub(crate) fn new(process: usize, mix: &OperationMix) -> Self {
-        let many = mix.clients as f64 * mix.sessions;
+        let session_clients = mix.clients as f64 * mix.sessions;
         Client {
-            session: ((process as f64) < many).then(|| Session::new(0)),
+            session: ((process as f64) < session_clients).then(|| Session::new(0)),
             process,
             contexts: BTreeMap::new(),
             busy: None,
@@ -163,7 +164,7 @@ impl Client {
         } else {
             (majority, majority)
         };
-        let count = |count: usize| Some(mix.quorum(count)).filter(|_| !mix.is_local);
+        let to_quorum = |count: usize| (!mix.is_local).then(|| mix.quorum(count));
         let primaries = if !mix.is_local && rng.random_bool(mix.primaries) {
             (rng.random_range(0..=n), rng.random_range(0..=n))
         } else {
@@ -172,10 +173,18 @@ impl Client {
         let (specifies, allows) = mix.sloppiness;
         let sloppy = rng.random_bool(specifies).then(|| rng.random_bool(allows));
         let options = Options {
-            r: count(quorum.1),
-            w: count(quorum.0),
-            pw: count(primaries.0).filter(|_| primaries.0 > 0),
-            pr: count(primaries.1).filter(|_| primaries.1 > 0),
+            r: to_quorum(quorum.1),
+            w: to_quorum(quorum.0),
+            pw: if primaries.0 > 0 {
+                to_quorum(primaries.0)
+            } else {
+                None
+            },
+            pr: if primaries.1 > 0 {
+                to_quorum(primaries.1)
+            } else {
+                None
+            },
             sloppy,
             explain: rng.random_bool(mix.explanations),
             ..Options::default()
@@ -188,7 +197,8 @@ impl Client {
         let lacks_bucket = std::mem::take(&mut self.lacks_bucket);
         let regroups = mix.has_groups && (id == 0 || lacks_bucket || rng.random_bool(REGROUPS));
         let is_batch = mix.has_groups && mix.keys.len() > 1 && rng.random_bool(mix.batches);
-        let (mut ttl_ms, mut expire) = (None, None);
+        let mut ttl_ms = None;
+        let mut expire = None;
         let (kind, seen, condition, request) = if regroups {
             // Like a drop, this begins a new generation of the bucket.
             let group_by = if id == 0 || rng.random_bool(0.8) {
@@ -218,8 +228,9 @@ impl Client {
                 String::new()
             };
             let reverse = id.is_multiple_of(3);
-            // Some listings have two ranges, with this key between them.
-            let middle = Some(std::mem::take(&mut key)).filter(|_| rng.random_bool(0.3));
+            // Some listings are split into two ranges at this key.
+            let split_key = std::mem::take(&mut key);
+            let middle = rng.random_bool(0.3).then_some(split_key);
             let (start, end) = if reverse {
                 (middle, None)
             } else {
@@ -249,10 +260,10 @@ impl Client {
                 };
                 let extend_only = rng.random_bool(0.8);
                 expire = Some(ExpiryUpdate {
-                    ttl_us: Some(ttl_ms * 1_000).filter(|_| ttl_ms < YEARS_MS),
+                    ttl_us: (ttl_ms < YEARS_MS).then_some(ttl_ms * 1_000),
                     extend_only,
                 });
-                let lifetime = if rng.random_bool(0.2) && ttl_ms == YEARS_MS {
+                let expiry = if rng.random_bool(0.2) && ttl_ms == YEARS_MS {
                     ExpirySpec::Unlimited
                 } else if extend_only {
                     ExpirySpec::MsAtLeast(ttl_ms)
@@ -260,7 +271,7 @@ impl Client {
                     ExpirySpec::Ms(ttl_ms)
                 };
                 Request::Write(Write {
-                    keys: vec![write_key(Action::Expire(lifetime))],
+                    keys: vec![write_key(Action::Expire(expiry))],
                     options: Options {
                         return_body: true,
                         ..options
@@ -274,11 +285,11 @@ impl Client {
             let seen = if rng.random_bool(mix.blind_deletes) {
                 None
             } else {
-                self.recall(&key, mix, rng)
+                self.pick_context(&key, mix, rng)
             };
-            let condition = self.condition(&key, mix, rng);
-            // Send a delete without a context only in seeds with blind deletes. Such a delete may
-            // remove any value, so the oracle could find no lost values. Read the key instead.
+            let condition = self.draw_condition(&key, mix, rng);
+            // A delete without a context may remove any value, which keeps the oracle from
+            // detecting lost values. In seeds without blind deletes, read the key instead.
             if seen.is_none() && condition.is_none() && mix.blind_deletes == 0.0 {
                 (Kind::Get(Vec::new()), None, None, get)
             } else {
@@ -297,13 +308,13 @@ impl Client {
             let seen = if rng.random_bool(mix.blind_puts) {
                 None
             } else {
-                self.recall(&key, mix, rng)
+                self.pick_context(&key, mix, rng)
             };
-            let seen = seen.or_else(|| self.context_instead_of_session(&key));
+            let seen = seen.or_else(|| self.explicit_context_for_session(&key));
             let keeps_all = seen.is_none() && rng.random_bool(mix.keeps);
-            let seen = seen.or_else(|| keeps_all.then(ReadContext::nothing));
+            let seen = seen.or_else(|| keeps_all.then(ReadContext::empty));
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, precondition) = self.condition(&key, mix, rng).unzip();
+            let (condition, precondition) = self.draw_condition(&key, mix, rng).unzip();
             if rng.random_bool(mix.ttls) {
                 ttl_ms = Some(match rng.random_range(0..5) {
                     0 => YEARS_MS,
@@ -354,7 +365,7 @@ impl Client {
         let sure_primaries =
             |all: usize, primaries: usize| primaries.max(all.saturating_sub(others));
         let (key, quorum, strict) = match kind {
-            // If a drop is acknowledged, a majority of the replicas of each partition knows of it.
+            // An acknowledged drop is known to a majority of each partition's replicas.
             Kind::Drop => (String::new(), (majority, majority), (majority, majority)),
             _ => (
                 key,
@@ -366,12 +377,14 @@ impl Client {
             ),
         };
         let is_batch = is_batch && kind == Kind::Put;
-        let session = self
-            .session
-            .as_ref()
-            .filter(|_| !is_batch && !matches!(kind, Kind::List(_) | Kind::Drop));
-        // In a session, a put without a context replaces what the session has seen. If that is
-        // nothing, its coordinator reports what it has replaced.
+        let uses_session = !is_batch && !matches!(kind, Kind::List(_) | Kind::Drop);
+        let session = if uses_session {
+            self.session.as_ref()
+        } else {
+            None
+        };
+        // In a session, a put without a context replaces the values that the session has seen. If
+        // there are none, the coordinator reports which values it replaced.
         let replaces = session.filter(|session| kind == Kind::Put && session.token(&key).is_some());
         let seen = seen.or_else(|| Some(replaces?.replaces(&key).unwrap_or_default()));
         let session_data =
@@ -414,7 +427,7 @@ impl Client {
         (header, request)
     }
 
-    /// Replaces the put that was begun by a batch. Returns its request.
+    /// Turns the put in flight into a batch, and returns the batch's request.
     fn make_batch(
         &mut self,
         options: Options,
@@ -426,16 +439,17 @@ impl Client {
         let mut keys = mix.keys.clone();
         keys.shuffle(rng);
         keys.truncate(count);
-        let (mut operations, mut writes) = (Vec::new(), Vec::new());
+        let mut operations = Vec::new();
+        let mut writes = Vec::new();
         for (id, key) in (first.id..).zip(keys) {
             let seen = if rng.random_bool(mix.blind_puts) {
                 None
             } else {
-                self.recall(&key, mix, rng)
+                self.pick_context(&key, mix, rng)
             };
             let is_delete = seen.is_some() && rng.random_bool(mix.deletes);
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, precondition) = self.condition(&key, mix, rng).unzip();
+            let (condition, precondition) = self.draw_condition(&key, mix, rng).unzip();
             operations.push(Operation {
                 id,
                 key: key.clone(),
@@ -467,9 +481,9 @@ impl Client {
         })
     }
 
-    /// Draws whether the next write has a condition, and which. Returns it in two forms: for the
-    /// history, and for the request.
-    fn condition(
+    /// Draws an optional condition for the next write. Returns both its history and its protocol
+    /// representation.
+    fn draw_condition(
         &self,
         key: &str,
         mix: &OperationMix,
@@ -479,14 +493,14 @@ impl Client {
             return None;
         }
         let known = self.contexts.get(key).map_or(&[][..], Vec::as_slice);
-        let shown: Vec<(u64, String)> = known
+        let observed: Vec<(u64, String)> = known
             .iter()
             .flat_map(|seen| seen.values.iter().copied().zip(seen.dots.iter().cloned()))
             .collect();
         let named: Vec<(u64, String)> = match rng.random_range(0..5) {
             0 | 1 => Vec::new(),
-            2 => shown.iter().rev().take(2).cloned().collect(),
-            _ => shown.last().cloned().into_iter().collect(),
+            2 => observed.iter().rev().take(2).cloned().collect(),
+            _ => observed.last().cloned().into_iter().collect(),
         };
         Some(if !named.is_empty() {
             let (values, dots) = named.into_iter().unzip();
@@ -498,9 +512,8 @@ impl Client {
         })
     }
 
-    /// Adds a page of a listing to the operation under way. Returns the request for the next page,
-    /// if there is one.
-    pub(crate) fn turn_page(&mut self, response: Option<&Response>) -> Option<Request> {
+    /// Appends a page to the listing in flight. Returns the request for the next page, if any.
+    pub(crate) fn next_page_request(&mut self, response: Option<&Response>) -> Option<Request> {
         let Some(Response::Listed(listing)) = response else {
             return None;
         };
@@ -515,7 +528,7 @@ impl Client {
             let KeyContent::Values { siblings, context } = content else {
                 continue;
             };
-            let seen = ReadContext::of(siblings, context.clone());
+            let seen = ReadContext::from_siblings(siblings, context.clone());
             self.listed.push((key.clone(), seen));
         }
         let ranges = (page.reverse, &page.start, &page.end);
@@ -540,34 +553,41 @@ impl Client {
         Some(Request::List(page.clone()))
     }
 
-    /// The gets that are equivalent to a listing with values.
-    fn gets_of_listing(&mut self, list: &Operation) -> Vec<Operation> {
+    /// Converts a listing with values into one get per key, for the history.
+    fn listing_to_gets(&mut self, list: &Operation) -> Vec<Operation> {
         let mut gets = Vec::new();
         for (key, seen) in std::mem::take(&mut self.listed) {
             if list.outcome == Outcome::Ok {
                 gets.push(Operation {
                     key: key.clone(),
                     kind: Kind::Get(seen.values.clone()),
-                    together: Some(list.id).filter(|_| !self.has_turned),
+                    together: (!self.has_turned).then_some(list.id),
                     ..list.clone()
                 });
-                self.remember(&key, seen);
+                self.remember_context(&key, seen);
             }
         }
         gets
     }
 
-    /// The latest context of a key, if the client has a session but cannot determine which values
-    /// that session has seen. A put then needs this context, because the oracle must know which
-    /// values it replaces.
-    fn context_instead_of_session(&self, key: &str) -> Option<ReadContext> {
+    /// Returns a key's latest context if the client has a session but cannot tell which values it
+    /// has seen. The put then needs an explicit context, so that the oracle knows which values it
+    /// replaces.
+    fn explicit_context_for_session(&self, key: &str) -> Option<ReadContext> {
         let session = self.session.as_ref()?;
-        let last = self.contexts.get(key).and_then(|known| known.last());
-        last.filter(|_| session.replaces(key).is_none()).cloned()
+        if session.replaces(key).is_some() {
+            return None;
+        }
+        self.contexts.get(key)?.last().cloned()
     }
 
-    /// One of the latest responses for a key. It is mostly the last one.
-    fn recall(&self, key: &str, mix: &OperationMix, rng: &mut ChaCha12Rng) -> Option<ReadContext> {
+    /// Picks one of a key's remembered contexts, usually the latest.
+    fn pick_context(
+        &self,
+        key: &str,
+        mix: &OperationMix,
+        rng: &mut ChaCha12Rng,
+    ) -> Option<ReadContext> {
         let known = self.contexts.get(key)?;
         if rng.random_bool(mix.stale_contexts) {
             known.choose(rng).cloned()
@@ -576,14 +596,13 @@ impl Client {
         }
     }
 
-    /// Ends the operation under way with this response, or without one if it is `None`. Returns the
-    /// finished operations. A restore of several values counts as several puts. Either all of them
-    /// happened, or none.
+    /// Completes the operation in flight, with `None` if there was no response. Returns its history
+    /// entries. A restore of several values is recorded as several puts with the same outcome.
     pub(crate) fn end(&mut self, now: u64, response: Option<Response>) -> Vec<Operation> {
         let Some(mut op) = self.busy.take() else {
             return Vec::new();
         };
-        let own = op.id..=op.id + self.extra_values;
+        let ids = op.id..=op.id + self.extra_values;
         let batch = std::mem::take(&mut self.batch);
         op.end = now;
         let is_get = !op.kind.is_write();
@@ -600,22 +619,22 @@ impl Client {
             Some(Response::Keys(responses)) => {
                 for (write, response) in [&op].into_iter().chain(&batch).zip(&responses) {
                     let values = if batch.is_empty() {
-                        own.clone().collect()
+                        ids.clone().collect()
                     } else {
                         vec![write.id]
                     };
-                    if let Some(seen) = ReadContext::after(response, values) {
-                        let is_shown = matches!(response, KeyResponse::Found(_));
-                        found = is_shown.then(|| seen.values.clone());
-                        self.remember(&write.key, seen);
+                    if let Some(seen) = ReadContext::from_response(response, values) {
+                        let has_values = matches!(response, KeyResponse::Found(_));
+                        found = has_values.then(|| seen.values.clone());
+                        self.remember_context(&write.key, seen);
                     }
                 }
-                if let Kind::Get(shown) = &mut op.kind {
-                    *shown = found.take().unwrap_or_default();
+                if let Kind::Get(values) = &mut op.kind {
+                    *values = found.take().unwrap_or_default();
                 }
                 match &responses[..] {
-                    // The get has changed the expiry time. Then the coordinator's own copy failed,
-                    // so it could not show the values.
+                    // The get updated the expiry time, but the coordinator's local write failed, so
+                    // the response has no values.
                     [KeyResponse::Written { .. }] if is_get => Outcome::Fail,
                     _ => Outcome::Ok,
                 }
@@ -626,7 +645,7 @@ impl Client {
             Some(Response::Rejected(rejection)) => {
                 self.lacks_bucket =
                     op.kind != Kind::Drop && matches!(rejection, Rejection::NotFound(_));
-                // Of several conditions, the client does not know which one did not hold.
+                // With several conditions, the client cannot tell which one failed.
                 let conditions = batch.iter().filter(|op| op.condition.is_some()).count();
                 op.condition_failed = matches!(rejection, Rejection::ConditionFailed(_))
                     && conditions == 0
@@ -636,7 +655,7 @@ impl Client {
                 if matches!(rejection, Rejection::BadContext(_)) {
                     self.contexts.remove(&op.key);
                     if let Some(session) = &mut self.session {
-                        session.forgot(&op.key);
+                        session.on_contexts_invalidated(&op.key);
                     }
                 }
                 if let Some(session) = &mut self.session
@@ -655,7 +674,8 @@ impl Client {
             *hidden = now + ttl + SKEW_US;
         }
         if !batch.is_empty() {
-            let (end, outcome) = (op.end, op.outcome);
+            let end = op.end;
+            let outcome = op.outcome;
             let others = batch.into_iter().map(|other| Operation {
                 end,
                 outcome,
@@ -663,8 +683,8 @@ impl Client {
             });
             return [op].into_iter().chain(others).collect();
         }
-        let mut ops: Vec<Operation> = own.map(|id| Operation { id, ..op.clone() }).collect();
-        ops.extend(self.gets_of_listing(&op));
+        let mut ops: Vec<Operation> = ids.map(|id| Operation { id, ..op.clone() }).collect();
+        ops.extend(self.listing_to_gets(&op));
         if let (Some(session), Some(session_data)) = (&mut self.session, session_data) {
             for op in &ops {
                 session.took(op, session_data.clone(), found.as_deref());
@@ -673,7 +693,7 @@ impl Client {
         ops
     }
 
-    fn remember(&mut self, key: &str, seen: ReadContext) {
+    fn remember_context(&mut self, key: &str, seen: ReadContext) {
         let known = self.contexts.entry(key.to_owned()).or_default();
         known.push(seen);
         if known.len() > CONTEXTS_KEPT {

@@ -1,11 +1,11 @@
-//! Alterations of keyspaces: operators raise and lower `n`, add and remove regions, and move the
-//! home region, as a part of their layout changes.
+//! Keyspace alterations: as part of a layout change, operators raise and lower `n`, add and remove
+//! regions, and move the home region.
 //!
-//! The clients of registers then use only the quorums `1`, `quorum` and `all`. These overlap for
-//! every `n` as 1, 2 and 3 of three replicas do, so the oracle counts them in this way.
+//! Register clients then use only the quorums `1`, `quorum` and `all`. For every `n`, these
+//! intersect like 1, 2 and 3 of three replicas, which is how the oracle counts them.
 //!
 //! If a seed may lose disks or declare nodes dead, every layout keeps three replicas of each key.
-//! In other seeds, a set may shrink to one replica, but every region keeps a node.
+//! In other seeds, a keyspace may shrink to one replica, but every region keeps a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,33 +16,39 @@ use rand::seq::IndexedRandom;
 use crate::clients::NOMINAL_N;
 use crate::world::World;
 
-/// The greatest `n` of an alteration.
+/// The maximum replication factor that an alteration sets.
 const N_MAX: u8 = 5;
-/// How many alterations an operator draws to find one that is possible.
+/// The number of attempts to draw a feasible alteration.
 const DRAWS_MAX: usize = 20;
 
-/// Counts how an alteration changes its set, so that tests can require each kind.
-fn count_kinds(counts: &mut BTreeMap<&str, u64>, old: &Layout, new: &Layout, set: &Keyspace) {
-    let (from, to) = (old.replication(set), new.replication(set));
+/// Counts how an alteration changes its keyspace, so that tests can require each kind of change.
+fn count_alteration_kinds(
+    counts: &mut BTreeMap<&str, u64>,
+    old: &Layout,
+    new: &Layout,
+    keyspace: &Keyspace,
+) {
+    let from = old.replication(keyspace);
+    let to = new.replication(keyspace);
     let has_more = |one: &Replication, other: &Replication| {
         let mut regions = new.regions();
         regions.any(|region| one.covers(region) && !other.covers(region))
     };
-    for (kind, is_so) in [
+    for (kind, applies) in [
         ("n raised", to.n > from.n),
         ("n lowered", to.n < from.n),
         ("region added", has_more(&to, &from)),
         ("region removed", has_more(&from, &to)),
         ("home moved", to.home != from.home),
     ] {
-        if is_so {
+        if applies {
             *counts.entry(kind).or_default() += 1;
         }
     }
 }
 
-/// Draws the alterations of the layout after `current`, which has these nodes. `None` if the
-/// operator finds none that keeps enough replicas.
+/// Draws the alterations for the layout that follows `current` and consists of `nodes`. Returns
+/// `None` if no attempt keeps enough replicas.
 pub(crate) fn draw_alterations(
     world: &mut World,
     current: &Layout,
@@ -51,24 +57,26 @@ pub(crate) fn draw_alterations(
     if !world.profile.alterations {
         return Some(Vec::new());
     }
-    let mut sets = world.cluster.keyspaces();
-    sets.retain(|set| set.is_linearizable == world.profile.linearizable);
-    // The first set has most of the keys.
-    let set = if world.rng.random_bool(0.6) {
-        sets.first()?
+    let mut keyspaces = world.cluster.keyspaces();
+    keyspaces.retain(|keyspace| keyspace.is_linearizable == world.profile.linearizable);
+    // The first keyspace holds most of the keys.
+    let keyspace = if world.rng.random_bool(0.6) {
+        keyspaces.first()?
     } else {
-        sets.choose(&mut world.rng)?
+        keyspaces.choose(&mut world.rng)?
     };
     for _ in 0..DRAWS_MAX {
         let mut alterations = Vec::new();
         if nodes == current.nodes() || world.rng.random_bool(0.7) {
-            let (set, to) = (set.clone(), draw_replication(world, nodes));
-            alterations.push(ReplicationChange { keyspace: set, to });
+            alterations.push(ReplicationChange {
+                keyspace: keyspace.clone(),
+                to: draw_replication(world, nodes),
+            });
         }
         if let Ok(next) = current.next_altered(nodes.to_vec(), &alterations)
-            && has_enough_replicas(world, &next, &sets)
+            && has_enough_replicas(world, &next, &keyspaces)
         {
-            count_kinds(&mut world.stats.counts, current, &next, set);
+            count_alteration_kinds(&mut world.stats.counts, current, &next, keyspace);
             return Some(alterations);
         }
     }
@@ -76,27 +84,30 @@ pub(crate) fn draw_alterations(
 }
 
 fn draw_replication(world: &mut World, nodes: &[NodeSpec]) -> Replication {
-    let all = BTreeSet::from_iter(nodes.iter().map(|node| node.region.clone()));
-    let mut regions = Vec::from_iter(all);
+    let all: BTreeSet<_> = nodes.iter().map(|node| node.region.clone()).collect();
+    let mut regions: Vec<_> = all.into_iter().collect();
     let names_regions = world.profile.linearizable || world.rng.random_bool(0.7);
     if names_regions {
-        let many = world.rng.random_range(1..=regions.len());
-        let chosen = regions.choose_multiple(&mut world.rng, many);
+        let count = world.rng.random_range(1..=regions.len());
+        let chosen = regions.choose_multiple(&mut world.rng, count);
         regions = chosen.cloned().collect();
     }
     let home = regions.choose(&mut world.rng).cloned();
+    let n = world.rng.random_range(1..=N_MAX);
+    let has_home = home.is_some() && world.rng.random_bool(0.6);
     Replication {
-        n: world.rng.random_range(1..=N_MAX),
-        home: home.filter(|_| world.rng.random_bool(0.6)),
+        n,
+        home: if has_home { home } else { None },
         regions: names_regions.then_some(regions),
     }
 }
 
-/// Whether the faults of this seed cannot destroy all copies of a key in a layout.
-fn has_enough_replicas(world: &World, layout: &Layout, sets: &[Keyspace]) -> bool {
-    let has_enough = |set: &Keyspace| layout.primaries(Partition(0), set).len() >= world.cluster.n;
-    // A client may be creating a bucket in any region. Its last region could not retire.
+/// Whether the layout has so many replicas that this seed's faults cannot destroy all of a key's.
+fn has_enough_replicas(world: &World, layout: &Layout, keyspaces: &[Keyspace]) -> bool {
+    // A client may be creating a bucket in any region, and a bucket's last region cannot retire.
     let may_lose_regions = world.cluster.n == NOMINAL_N;
-    sets.iter().all(has_enough)
+    keyspaces
+        .iter()
+        .all(|keyspace| layout.primaries(Partition(0), keyspace).len() >= world.cluster.n)
         && (may_lose_regions || layout.regions().count() == world.profile.regions)
 }

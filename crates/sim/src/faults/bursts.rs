@@ -1,5 +1,6 @@
-//! Holds back all faults until the buckets exist, because creating a linearizable bucket needs all
-//! nodes. Then aims the random faults at request bursts, so that they interrupt Paxos rounds.
+//! Defers all faults until the buckets exist, because creating a linearizable bucket needs all
+//! nodes. Then times the random faults to coincide with request bursts, so that they interrupt
+//! Paxos rounds.
 
 use rand::Rng;
 
@@ -38,7 +39,7 @@ impl Fault for BurstFaults {
             ..FaultModel::none()
         };
         self.deferred = Some(std::mem::replace(&mut world.faults, healthy));
-        // Operators wait, too.
+        // Defer operator actions as well.
         world.fault_log.applied_at = NEVER_US;
     }
 
@@ -54,7 +55,7 @@ impl Fault for BurstFaults {
         let Some(faults) = self.deferred.take() else {
             return;
         };
-        // A write takes about this long.
+        // The approximate duration of a write.
         let write_us = 4 * (faults.delay_us_max + faults.region_delay_us) + 2 * faults.sync_us_max;
         let chance = [0.1, 0.2, 0.4][self.rng.random_range(0..3)];
         for burst in 0..bursts {

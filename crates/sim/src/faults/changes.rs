@@ -8,8 +8,8 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::alterations::draw_alterations;
-use super::disaster::{FORCE_EVERY_US, force_layout, lose_nodes};
-use super::{declare_dead, is_operator_free, set_throttle};
+use super::disaster::{FORCE_EVERY_US, destroy_random_nodes, force_layout};
+use super::{declare_dead, is_ready_for_operator, set_throttle};
 use crate::topology::node_spec;
 use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
 use crate::world::{CONNECTION_CHECK_US, World};
@@ -28,7 +28,7 @@ impl Fault for LayoutChangeFault {
 
     fn on_timer(&mut self, world: &mut World) {
         if !world.healing {
-            self.change(world);
+            self.change_layout(world);
         }
     }
 
@@ -49,12 +49,12 @@ impl LayoutChangeFault {
         world.set_timer::<Self>(gap_us);
     }
 
-    /// An operator asks a random node to change the layout. The change adds a node, removes one,
-    /// replaces one, changes a weight, or changes many nodes at once. Sometimes two operators do
-    /// this at the same time, or while another change is under way. With
-    /// [alterations](super::alterations), a change may also alter a keyspace, or only do that.
-    fn change(&self, world: &mut World) {
-        if (world.profile.restarts || world.profile.home_moves) && !is_operator_free(world) {
+    /// Requests a layout change through a random node: a join, a leave, a replacement, a weight
+    /// change, or many changes at once. Sometimes two operators do so concurrently, or while
+    /// another change is in progress. With [alterations](super::alterations), the request may also,
+    /// or only, alter a keyspace.
+    fn change_layout(&self, world: &mut World) {
+        if (world.profile.restarts || world.profile.home_moves) && !is_ready_for_operator(world) {
             return world.set_timer::<Self>(CONNECTION_CHECK_US);
         }
         world.fault_log.applied_at = world.now;
@@ -67,7 +67,7 @@ impl LayoutChangeFault {
             && !world.faults.has_zombies
             && !world.profile.linearizable
             && world.profile.regions == 1;
-        if may_lose_nodes && world.rng.random_bool(0.1) && lose_nodes(world) {
+        if may_lose_nodes && world.rng.random_bool(0.1) && destroy_random_nodes(world) {
             return world.set_timer::<Self>(FORCE_EVERY_US);
         }
         let operators = if world.rng.random_bool(0.3) { 2 } else { 1 };
@@ -93,15 +93,15 @@ impl LayoutChangeFault {
             let joiner = outside.choose(&mut world.rng).copied();
             let only_alters = world.profile.home_moves
                 || (world.profile.alterations && world.rng.random_bool(0.5));
-            let what = match (world.rng.random_range(0..6), joiner, leaver) {
+            let change_name = match (world.rng.random_range(0..6), joiner, leaver) {
                 _ if only_alters => "same nodes",
                 (4 | 5, ..) => {
                     let all: Vec<usize> = (0..world.cluster.hosts.len())
                         .filter(|i| !world.cluster.gone.contains(i))
                         .collect();
-                    let many = world.rng.random_range(3..=all.len());
+                    let count = world.rng.random_range(3..=all.len());
                     members = all
-                        .choose_multiple(&mut world.rng, many)
+                        .choose_multiple(&mut world.rng, count)
                         .map(|i| (*i, 1))
                         .collect();
                     "many at once"
@@ -119,37 +119,40 @@ impl LayoutChangeFault {
                     members.insert(joiner, 1);
                     "replace"
                 }
-                (_, _, Some(one)) => {
+                (_, _, Some(member)) => {
                     let weight = world.rng.random_range(1..4);
-                    members.insert(one, weight);
+                    members.insert(member, weight);
                     "weight"
                 }
                 _ => continue,
             };
             // Only an alteration may change the number of replicas, because of numeric quorums.
-            if world.cluster.machines_of(members.keys()) < usize::from(world.profile.copies) {
+            if world.cluster.count_machines(members.keys()) < usize::from(world.profile.copies) {
                 continue;
             }
-            let (regions, machines) = (world.profile.regions, world.cluster.machines);
-            let nodes = members
+            let regions = world.profile.regions;
+            let machines = world.cluster.machines;
+            let nodes: Vec<_> = members
                 .iter()
-                .map(|(i, weight)| node_spec(*i, *weight, regions, machines));
-            let nodes = Vec::from_iter(nodes);
+                .map(|(i, weight)| node_spec(*i, *weight, regions, machines))
+                .collect();
             let Some(alterations) = draw_alterations(world, current, &nodes) else {
                 continue;
             };
-            // If a member is removed, it may also be declared dead. It may still be running, and
-            // may hear of this only later. No node is declared dead in seeds in which disks lose
-            // data too, because two copies could then be lost.
+            // A removed member may also be declared dead, although it may still be running and
+            // learn of this only later. Seeds in which disks lose data never do this, because two
+            // replicas could then be lost.
             let mut dead = BTreeSet::new();
-            let left_out = inside.iter().find(|i| !members.contains_key(i));
+            let removed = inside.iter().find(|i| !members.contains_key(i));
             // A linearizable bucket must keep a majority.
             let has_enough = !world.profile.linearizable || world.fault_log.losses.is_empty();
-            if let Some(left_out) = left_out.filter(|_| world.scope.may_declare_dead && has_enough)
+            if let Some(removed) = removed
+                && world.scope.may_declare_dead
+                && has_enough
                 && world.rng.random_bool(0.5)
             {
-                dead.insert(NodeId(*left_out as u64));
-                declare_dead(world, *left_out);
+                dead.insert(NodeId(*removed as u64));
+                declare_dead(world, *removed);
             }
             if world.rng.random_bool(0.25) && !world.profile.home_moves {
                 let throttle = [Some(0), Some(2_000), None].choose(&mut world.rng).copied();
@@ -164,7 +167,7 @@ impl LayoutChangeFault {
                 feature_level: None,
                 alterations,
             };
-            world.count(what);
+            world.count(change_name);
             world.send_own_request(0, coordinator, Request::Apply(Box::new(apply)));
         }
         self.schedule_next(world);

@@ -1,6 +1,5 @@
-//! Slow disks: rows are cold until they are prefetched, and prefetch finishes late and out of
-//! order. No input may read more than a few cold rows, because a real node would wait for each of
-//! them.
+//! Slow disks: rows are cold until prefetched, and prefetches complete late and out of order. No
+//! input may read more than a few cold rows, because a real node would block on each one.
 
 use quorate_node::Input;
 use quorate_protocol::Message;
@@ -13,18 +12,19 @@ use crate::world::World;
 use crate::world::actors::{Fault, Observation};
 use crate::world::events::Event;
 
-/// The most cold reads for one input. Some rows cannot be named beforehand.
+/// The maximum number of cold reads per input. It is not zero, because some rows cannot be
+/// predicted for prefetching.
 const COLD_READS_MAX: u64 = 8;
 
-/// When a node continues its work, it may read a row again without prefetching it, if it has read
-/// the row within this time. In microseconds.
+/// How long after reading a row a node may read it again without a prefetch, when it resumes work.
+/// In microseconds.
 const RECENT_US: u64 = 10_000_000;
 
 /// The slow disks of a seed.
 pub(crate) struct ColdReadFault {
-    /// They have their own random numbers, so that seeds without slow disks do not change.
+    /// A separate random stream, so that seeds without slow disks are unaffected.
     rng: ChaCha12Rng,
-    /// The longest time that prefetch takes, in microseconds, unless the disk hangs.
+    /// The maximum prefetch latency in microseconds, unless the disk hangs.
     read_us_max: u64,
     /// The chance that a node's cache is emptied before an input.
     eviction: f64,
@@ -37,7 +37,7 @@ pub(crate) struct ColdReadFault {
     last_ticket: Option<u64>,
     /// When the caches were last aged.
     aged_at: u64,
-    /// The most cold reads for one input, with the node and the time.
+    /// The highest number of cold reads for one input, with the node and the time.
     most: (u64, usize, u64),
 }
 
@@ -68,7 +68,7 @@ impl ColdReadFault {
         self.read_us_max > 10_000
     }
 
-    /// The longest time for which a request is parked, in microseconds.
+    /// Returns the maximum time that a request is parked, in microseconds.
     pub(crate) fn wait_us_max(&self) -> u64 {
         self.read_us_max + if self.hang > 0.0 { FAULT_US_MAX } else { 0 }
     }
@@ -77,7 +77,7 @@ impl ColdReadFault {
     fn begin_cold_reads(&mut self, world: &mut World, i: usize, input: &Input) {
         let disk = &world.cluster.hosts[i].disk;
         disk.make_slow();
-        // New work must prefetch all its rows. It begins with a request, or with a timer.
+        // New work, which begins with a request or a timer, must prefetch all its rows.
         let is_new_work = matches!(
             input,
             Input::Request(..)
@@ -85,7 +85,7 @@ impl ColdReadFault {
                 | Input::HostStats(_)
                 | Input::Wake
         );
-        // With any input, a timer may continue a request that is under way.
+        // Any input may fire a timer that resumes a request in flight.
         let has_requests = world.cluster.hosts[i]
             .node
             .as_ref()
@@ -110,11 +110,13 @@ impl ColdReadFault {
 
     /// Counts the cold reads of an input, and schedules the completion of its new tickets.
     fn end_cold_reads(&mut self, world: &mut World, node: usize) {
-        let (host, now) = (&world.cluster.hosts[node], world.now);
+        let host = &world.cluster.hosts[node];
+        let now = world.now;
         self.most = self
             .most
             .max((host.disk.cold_reads() - self.reads_before, node, now));
-        let (epoch, mut hangs_until) = (host.epoch, host.reads_hang_until);
+        let epoch = host.epoch;
+        let mut hangs_until = host.reads_hang_until;
         let may_hang = !world.healing && self.hanging_node.is_none_or(|only| only == node);
         for ticket in host.disk.pending_tickets() {
             if Some(ticket) <= self.last_ticket {

@@ -7,13 +7,13 @@ use super::set_throttle;
 use crate::world::actors::Fault;
 use crate::world::{CONNECTION_CHECK_US, World};
 
-/// Maximum time after healing until a layout change that is under way is complete.
+/// The time limit for completing a pending layout change after healing.
 const CHANGE_US: u64 = 90_000_000;
-/// The bootstrap throttle during this time, in bytes per second.
+/// The bootstrap throttle after healing, in bytes per second.
 const FINISHING_THROTTLE: u64 = 1 << 20;
 
 pub(crate) struct RebalanceFinalizer {
-    /// Whether the nodes that gain no partition have full disks meanwhile.
+    /// Whether nodes that gain no partition have full disks until the change completes.
     has_full_disks: bool,
 }
 
@@ -29,29 +29,28 @@ impl Fault for RebalanceFinalizer {
     }
 }
 
-/// Finishes all layout changes in the healed cluster, until all nodes use the same layout. With
-/// `has_full_disks`, only the nodes that gain partitions have room until then.
+/// Runs the healed cluster until all layout changes are complete and all nodes use the same layout.
+/// With `has_full_disks`, only nodes that gain partitions have free disk space until then.
 pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
     // Operators may have set the throttle a moment ago. Wait until those requests have arrived,
     // so that they do not overwrite the setting below.
     world.run_for(CONNECTION_CHECK_US);
-    // With the slowest throttle that a seed can have, the changes would not be complete in
-    // time.
+    // At the lowest throttle that a seed can draw, the changes would not complete in time.
     for node in 0..world.cluster.hosts.len() {
         set_throttle(world, node, Some(FINISHING_THROTTLE));
     }
     // Records cross a slow link twice: in the stream, and in the exchanges that follow it.
-    let until = world.now + world.allow_for_slow_links(CHANGE_US) + world.allow_for_slow_links(0);
+    let until = world.now + world.extend_for_slow_links(CHANGE_US) + world.extend_for_slow_links(0);
     if world.fault_log.disaster.is_some() {
         force_layouts(world, until);
     }
-    while world.now < until && !world.cluster.no_change_is_left() {
+    while world.now < until && !world.cluster.is_layout_settled() {
         if has_full_disks {
-            fill_disks_of_sources(world);
+            fill_source_disks(world);
         }
         world.run_for(CONNECTION_CHECK_US);
     }
-    if !world.cluster.no_change_is_left() {
+    if !world.cluster.is_layout_settled() {
         let nodes = world
             .cluster
             .hosts
@@ -59,13 +58,10 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
             .filter_map(|host| Some((host.node.as_mut()?, host.full)));
         let states: Vec<String> = nodes
             .map(|(node, is_full)| {
-                let (left, is_verified) = (
-                    node.inspect().maintenance_left(),
-                    node.inspect().is_verified(),
-                );
+                let maintenance = node.inspect().pending_maintenance();
+                let is_verified = node.inspect().is_verified();
                 let known = node.layouts();
-                let changes = known.changes.iter();
-                let changes = changes.map(|c| {
+                let changes = known.changes.iter().map(|c| {
                     (
                         c.chosen.layout.version(),
                         &c.bootstrapped,
@@ -73,7 +69,7 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
                     )
                 });
                 format!(
-                    "{} and {:?}; full: {is_full}; verified: {is_verified}; {left}",
+                    "{} and {:?}; full: {is_full}; verified: {is_verified}; {maintenance}",
                     known.current.version(),
                     changes.collect::<Vec<_>>()
                 )
@@ -93,13 +89,13 @@ pub(crate) fn finish_change(world: &mut World, has_full_disks: bool) {
     }
 }
 
-/// Makes exactly those disks nearly full whose nodes gain no partition in the layout change.
-fn fill_disks_of_sources(world: &mut World) {
+/// Fills the disks of the nodes that gain no partition in the layout change, and frees all others.
+fn fill_source_disks(world: &mut World) {
     let layouts = world.cluster.layouts();
     let (latest, older) = layouts.split_last().expect("there is a layout");
-    let sets = world.cluster.keyspaces();
-    // A recovery waits for full replicas (`docs/operating/failures.md`), and a final sync waits
-    // for the recovery. The other profiles keep the disks full because of their pinned seeds.
+    let keyspaces = world.cluster.keyspaces();
+    // Recovery waits for replicas with full disks (`docs/operating/failures.md`), and the final
+    // sync waits for recovery. Other profiles keep the disks full to preserve their pinned seeds.
     let mut damaged = world
         .fault_log
         .lost_disks
@@ -108,17 +104,18 @@ fn fill_disks_of_sources(world: &mut World) {
     let needs_room =
         world.profile.mixed && damaged.any(|node| node.inspect().incomplete_vnodes() > 0);
     for i in 0..world.cluster.hosts.len() {
-        let holds = |layout: &Layout, p, set| {
+        let holds = |layout: &Layout, p, keyspace| {
             layout
-                .primaries(Partition(p), set)
+                .primaries(Partition(p), keyspace)
                 .contains(&NodeId(i as u64))
         };
-        let gains =
-            |p, set| holds(latest, p, set) && !older.iter().all(|layout| holds(layout, p, set));
+        let gains = |p, keyspace| {
+            holds(latest, p, keyspace) && !older.iter().all(|layout| holds(layout, p, keyspace))
+        };
         let is_full = !needs_room
-            && !sets
+            && !keyspaces
                 .iter()
-                .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
+                .any(|keyspace| (0..latest.partitions()).any(|p| gains(p, keyspace)));
         if is_full != world.cluster.hosts[i].full {
             world.count("change with full disks");
             world.fill_disk(i, is_full);

@@ -2,7 +2,7 @@
 
 use rand::Rng;
 
-use super::{SCRIPT_START_US, is_operator_free};
+use super::{SCRIPT_START_US, is_ready_for_operator};
 use crate::random::SharedRng;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Fault, Observation, SyncPoint};
@@ -28,7 +28,7 @@ impl MinorityPartitionFault {
         }
     }
 
-    /// Cuts one link or crashes a minority, or ends that fault.
+    /// Starts an outage by cutting a link or crashing a minority, or ends the current outage.
     fn toggle_cut(&mut self, world: &mut World) {
         let nodes = world.cluster.hosts.len();
         if self.is_cut {
@@ -36,7 +36,7 @@ impl MinorityPartitionFault {
             for node in 0..nodes {
                 world.schedule(0, Event::Start(node));
             }
-        } else if !is_operator_free(world) {
+        } else if !is_ready_for_operator(world) {
             return world.set_timer::<Self>(GAP_US);
         } else {
             let one = self.rng.random_range(0..nodes);
@@ -52,7 +52,8 @@ impl MinorityPartitionFault {
                 world.count("minority down");
             }
         }
-        (self.is_cut, world.fault_log.cut_changed_at) = (!self.is_cut, world.now);
+        self.is_cut = !self.is_cut;
+        world.fault_log.cut_changed_at = world.now;
         let delay_us = if self.is_cut { CUT_US } else { GAP_US };
         world.set_timer::<Self>(delay_us);
     }

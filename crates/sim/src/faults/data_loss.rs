@@ -19,7 +19,7 @@ use crate::world::events::Event;
 /// Minimum age of the copy that replaces a node's directory, in microseconds.
 const COPY_US_MIN: u64 = 300_000;
 
-/// Replaces disks by empty ones or by earlier copies.
+/// Replaces disks with empty ones or with earlier copies.
 #[derive(Default)]
 pub(crate) struct DiskReplacer {
     /// An earlier copy of each node's disk, and when it was taken.
@@ -27,13 +27,14 @@ pub(crate) struct DiskReplacer {
 }
 
 impl DiskReplacer {
-    /// Replaces a node's disk by an empty one, so that the node also loses its bucket table.
-    /// Returns whether the disk was replaced. Only the profiles `lifecycle` and `mixed` wipe disks
-    /// in clusters whose layout changes.
-    pub(super) fn empty_disk(&mut self, world: &mut World, victim: usize) -> bool {
+    /// Wipes a node's disk, including its bucket table. Returns whether the disk was wiped. Only
+    /// the profiles `lifecycle` and `mixed` combine wipes with layout changes.
+    pub(super) fn wipe_disk(&mut self, world: &mut World, victim: usize) -> bool {
         let is_fixed = !world.profile.changes && world.profile.focus.is_none();
         let is_allowed = is_fixed || world.profile.mixed;
-        if !is_allowed || world.cluster.running_epoch(victim).is_none() || !may_lose(world, victim)
+        if !is_allowed
+            || world.cluster.running_epoch(victim).is_none()
+            || !may_lose_data(world, victim)
         {
             return false;
         }
@@ -48,24 +49,25 @@ impl DiskReplacer {
         }
         world.crash(victim, true);
         let host = &mut world.cluster.hosts[victim];
-        (host.disk, host.is_replaced) = (MemoryDisk::new(), true);
+        host.disk = MemoryDisk::new();
+        host.is_replaced = true;
         self.copies.remove(&victim);
         world.fault_log.record_loss(world.now, victim);
         true
     }
 
-    /// Replaces a node's directory by an earlier copy, if there is one and the other nodes would
-    /// notice. Without a copy, copies all directories for later. Returns whether the directory was
-    /// replaced.
+    /// Rolls a node's directory back to an earlier copy, provided that the other nodes would detect
+    /// it. If there is no copy yet, copies all directories for later. Returns whether it rolled
+    /// back.
     ///
-    /// The monitored peers must remember a later state of the node. All nodes must, if a layout has
-    /// retired since the copy. Otherwise the nodes might not detect the older copy, and an operator
-    /// would have to report it.
+    /// Detection requires that the monitored peers remember a later commit of the node, or all
+    /// nodes if a layout has retired since the copy. Otherwise an operator would have to report the
+    /// rollback.
     pub(super) fn roll_back(&mut self, world: &mut World, victim: usize) -> bool {
         if world.cluster.running_epoch(victim).is_none() || world.actors.has_drops() {
             return false;
         }
-        let Some((at, copy)) = self.copies.remove(&victim) else {
+        let Some((copied_at, copy)) = self.copies.remove(&victim) else {
             for (i, host) in world.cluster.hosts.iter().enumerate() {
                 self.copies
                     .entry(i)
@@ -79,13 +81,12 @@ impl DiskReplacer {
             .node
             .as_ref()
             .is_some_and(|node| node.layouts().current != old.layouts().current);
-        let (needs_all, old) = (
-            has_retired || old.layouts().node(NodeId(victim as u64)).is_none(),
-            old.inspect().commits(),
-        );
-        let mut others = Vec::from_iter(0..world.cluster.hosts.len());
-        others.retain(|i| *i != victim && (needs_all || host.monitors(*i)));
-        let known = !others.is_empty()
+        let needs_all = has_retired || old.layouts().node(NodeId(victim as u64)).is_none();
+        let old_commits = old.inspect().commits();
+        let others: Vec<usize> = (0..world.cluster.hosts.len())
+            .filter(|i| *i != victim && (needs_all || host.monitors(*i)))
+            .collect();
+        let is_detectable = !others.is_empty()
             && others.iter().all(|i| {
                 let disk = world.cluster.hosts[*i].disk.copy();
                 world
@@ -93,10 +94,10 @@ impl DiskReplacer {
                     .peek(*i, &disk)
                     .inspect()
                     .commits_known_of(NodeId(victim as u64))
-                    > old
+                    > old_commits
             });
-        if world.now < at + COPY_US_MIN || !known || !may_lose(world, victim) {
-            self.copies.insert(victim, (at, copy));
+        if world.now < copied_at + COPY_US_MIN || !is_detectable || !may_lose_data(world, victim) {
+            self.copies.insert(victim, (copied_at, copy));
             return false;
         }
         world.crash(victim, true);
@@ -117,9 +118,9 @@ pub(crate) struct Corruptor {
 }
 
 impl Corruptor {
-    /// Sometimes corrupts a hint, until the faults end. The node must hand over all others, and
-    /// must keep this one. Returns whether it did. It spares the keys that have lost a record,
-    /// because that record and the hint may be the only two copies of a write.
+    /// Sometimes corrupts a hint until the fault phase ends, and returns whether it did. The node
+    /// must keep that hint and hand off all others. Keys that have lost a record are spared,
+    /// because the record and the hint may be a write's only two replicas.
     pub(super) fn corrupt_hint(&mut self, world: &mut World, victim: usize) -> bool {
         let disk = &world.cluster.hosts[victim].disk;
         let mut hints = disk.keys(Family::Hints);
@@ -131,9 +132,9 @@ impl Corruptor {
         {
             hints.retain(|hint| !hint.ends_with(key.as_bytes()));
         }
-        let hint = hints.choose(&mut world.rng);
-        let hint =
-            hint.filter(|row| world.rng.random_bool(0.5) && disk.corrupt(Family::Hints, row));
+        let hint = hints
+            .choose(&mut world.rng)
+            .filter(|row| world.rng.random_bool(0.5) && disk.corrupt(Family::Hints, row));
         self.corrupt_hints.extend(hint.cloned());
         hint.is_some()
     }
@@ -148,40 +149,50 @@ impl Corruptor {
     ) -> bool {
         let disk = world.cluster.hosts[victim].disk.clone();
         let is_affected = |key: &str| {
-            let (mut losses, mut hints) =
-                (world.fault_log.losses.iter(), self.corrupt_hints.iter());
+            let mut losses = world.fault_log.losses.iter();
+            let mut hints = self.corrupt_hints.iter();
             losses.any(|loss| loss.key.as_deref() == Some(key))
                 || hints.any(|hint| hint.ends_with(key.as_bytes()))
         };
-        let records = disk.keys(Family::Records).into_iter();
-        let records = records.filter_map(|at| {
-            let key = String::from_utf8(at.get(18..)?.to_vec()).ok()?;
-            Some((at, key)).filter(|(_, key)| !is_affected(key))
-        });
-        let mut records: Vec<(Bytes, String)> = records.collect();
+        let mut records: Vec<(Bytes, String)> = disk
+            .keys(Family::Records)
+            .into_iter()
+            .filter_map(|row| {
+                let key = String::from_utf8(row.get(18..)?.to_vec()).ok()?;
+                (!is_affected(&key)).then_some((row, key))
+            })
+            .collect();
         if world.profile.collections {
             // There are few keys, so do not spend their only fault on a small record.
-            records.retain(|(at, _)| Head::peek(&disk, at).is_some());
+            records.retain(|(row, _)| Head::peek(&disk, row).is_some());
         }
-        let Some((at, key)) = records.choose(&mut world.rng).cloned() else {
+        let Some((record_row, key)) = records.choose(&mut world.rng).cloned() else {
             return false;
         };
         // Sometimes hit the key's row in the tombstone index instead.
-        let mut index = disk.keys(Family::Tombstones).into_iter();
-        let index_row = index.find(|row| row.ends_with(&at[2..]));
-        if let Some(row) = index_row.filter(|_| world.rng.random_bool(0.2)) {
+        let index_row = disk
+            .keys(Family::Tombstones)
+            .into_iter()
+            .find(|row| row.ends_with(&record_row[2..]));
+        if let Some(row) = index_row
+            && world.rng.random_bool(0.2)
+        {
             match fault {
                 FaultKind::Corruption => disk.corrupt(Family::Tombstones, &row),
                 _ => disk.lose(Family::Tombstones, &row),
             };
         } else if fault == FaultKind::Corruption {
-            damage_rows(world, victim, &at, fault);
+            damage_rows(world, victim, &record_row, fault);
         } else {
-            damage_rows(world, victim, &at, fault);
+            damage_rows(world, victim, &record_row, fault);
             // Sometimes delete the record's entry in the Merkle tree too.
-            let mut entries = disk.keys(Family::Trees).into_iter();
-            let entry = entries.find(|row| row.ends_with(&at[2..]));
-            if let Some(entry) = entry.filter(|_| world.rng.random_bool(0.5)) {
+            let entry = disk
+                .keys(Family::Trees)
+                .into_iter()
+                .find(|row| row.ends_with(&record_row[2..]));
+            if let Some(entry) = entry
+                && world.rng.random_bool(0.5)
+            {
                 disk.lose(Family::Trees, &entry);
             }
         }
@@ -194,9 +205,9 @@ impl Corruptor {
     }
 }
 
-/// Corrupts or deletes the row of a small record. Of a large one, it hits the head, the snapshot or
-/// both. The record cache may hide a damaged snapshot until the next scrub, so callers must never
-/// damage another copy of the key.
+/// Corrupts or deletes a small record's row, or a large record's head, snapshot or both. The record
+/// cache may hide a damaged snapshot until the next scrub, so callers must never damage another
+/// replica of the key.
 fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) {
     use Family::{Records, Snapshots};
     let host = &world.cluster.hosts[victim];
@@ -240,11 +251,10 @@ fn damage_rows(world: &mut World, victim: usize, row: &Bytes, fault: FaultKind) 
     }
 }
 
-/// Whether a node may lose data now. All other nodes must be running and complete, and one
-/// replica of each key must never lose anything. The reason is the removal of values. After the
-/// tombstone of a removal was garbage-collected, only a replica that saw both the value and its
-/// removal knows that the value was removed.
-pub(crate) fn may_lose(world: &mut World, victim: usize) -> bool {
+/// Whether a node may lose data now. All other nodes must be running and complete, and one replica
+/// of each key must never lose data: once a tombstone is garbage-collected, only a replica that saw
+/// both the value and its removal knows that the value was removed.
+pub(crate) fn may_lose_data(world: &mut World, victim: usize) -> bool {
     let lost = world
         .fault_log
         .lost_disks
@@ -265,25 +275,25 @@ pub(crate) fn may_lose(world: &mut World, victim: usize) -> bool {
     })
 }
 
-/// Corrupts an entry of a Merkle tree. This loses no data. Returns whether there was an entry.
-pub(crate) fn corrupt_entry(world: &mut World, victim: usize) -> bool {
+/// Corrupts a random Merkle leaf, which loses no data. Returns whether there was a leaf.
+pub(crate) fn corrupt_merkle_leaf(world: &mut World, victim: usize) -> bool {
     let disk = &world.cluster.hosts[victim].disk;
-    let entries = disk.keys(Family::Trees);
-    let entry = entries.choose(&mut world.rng);
-    entry.is_some_and(|entry| disk.corrupt(Family::Trees, entry))
+    disk.keys(Family::Trees)
+        .choose(&mut world.rng)
+        .is_some_and(|entry| disk.corrupt(Family::Trees, entry))
 }
 
-/// Deletes an entry of a Merkle tree, but not its record. Returns whether there was an entry.
-pub(crate) fn lose_entry(world: &mut World, victim: usize) -> bool {
+/// Deletes a random Merkle leaf, but not its record. Returns whether there was a leaf.
+pub(crate) fn lose_merkle_leaf(world: &mut World, victim: usize) -> bool {
     let disk = &world.cluster.hosts[victim].disk;
-    let entries = disk.keys(Family::Trees);
-    let entry = entries.choose(&mut world.rng);
-    entry.is_some_and(|entry| disk.lose(Family::Trees, entry))
+    disk.keys(Family::Trees)
+        .choose(&mut world.rng)
+        .is_some_and(|entry| disk.lose(Family::Trees, entry))
 }
 
-/// Corrupts a row of a vnode's clock, or an acceptor row. This loses no value, but the node
-/// forgets its votes, or the removals whose tombstones were garbage-collected. The node is also
-/// stopped, because it reads these rows only when it starts.
+/// Crashes a node and corrupts one of its dot clock or acceptor rows, which it reads only at
+/// startup. No value is lost, but the node forgets its votes, or the removals whose tombstones were
+/// garbage-collected.
 pub(crate) fn corrupt_startup_row(
     world: &mut World,
     victim: usize,
@@ -291,7 +301,7 @@ pub(crate) fn corrupt_startup_row(
     prefix: &[u8],
 ) -> bool {
     world.cluster.running_epoch(victim).is_some()
-        && may_lose(world, victim)
+        && may_lose_data(world, victim)
         && crash_and_corrupt(world, victim, family, prefix)
 }
 

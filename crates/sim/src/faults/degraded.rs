@@ -30,7 +30,7 @@ pub(crate) struct DegradedNode {
 
 impl DegradedNode {
     pub(crate) fn draw(seed: u64, layout: &Layout, rng: &mut ChaCha12Rng) -> Self {
-        // Most victims are in the first region, which has the owners.
+        // Most victims are in the first region, which hosts the write owners.
         let home = layout.regions().next();
         let weight = |node: &NodeSpec| if Some(&*node.region) == home { 8 } else { 1 };
         let victim = layout.nodes().choose_weighted(rng, weight);
@@ -60,7 +60,7 @@ impl DegradedNode {
                 "slow node"
             }
             Degradation::FastClock => {
-                world.set_jump(self.victim, CLOCK_ERROR_MS);
+                world.set_clock_jump(self.victim, CLOCK_ERROR_MS);
                 "fast clock"
             }
             Degradation::CutLink => {
@@ -96,7 +96,7 @@ impl Fault for DegradedNode {
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         match observation {
             Observation::SyncPoint(SyncPoint::Inject { .. }) => self.inject(world),
-            Observation::SyncPoint(SyncPoint::Revert) => world.set_jump(self.victim, 0),
+            Observation::SyncPoint(SyncPoint::Revert) => world.set_clock_jump(self.victim, 0),
             _ => {}
         }
     }

@@ -18,40 +18,42 @@ use crate::world::fault_log::MultiNodeLoss;
 /// How often an operator tries to force a layout without the lost nodes, in microseconds.
 pub(crate) const FORCE_EVERY_US: u64 = 1_000_000;
 
-/// Removes at least two members of the layouts permanently, with their disks, but never all of
-/// them. Nodes that were declared dead do not count as members, even if they still run, because
-/// they cannot continue without the others. Returns whether any node was removed.
-pub(crate) fn lose_nodes(world: &mut World) -> bool {
+/// Permanently destroys at least two layout members and their disks, but never all members. Nodes
+/// that were declared dead do not count as members even if still running, because they cannot
+/// continue alone. Returns whether any node was destroyed.
+pub(crate) fn destroy_random_nodes(world: &mut World) -> bool {
     let layouts = world.cluster.layouts();
-    let nodes = || {
+    let is_dead = |id: NodeId| {
         world
             .cluster
-            .hosts
-            .iter()
-            .filter_map(|host| host.node.as_ref())
+            .running()
+            .any(|node| node.layouts().is_dead(id))
     };
-    let is_dead = |id: NodeId| nodes().any(|node| node.layouts().is_dead(id));
-    let members = layouts.iter().flat_map(Layout::nodes).map(|spec| spec.id);
-    let members: BTreeSet<usize> = members
+    let members: BTreeSet<usize> = layouts
+        .iter()
+        .flat_map(Layout::nodes)
+        .map(|spec| spec.id)
         .filter(|id| !is_dead(*id))
         .map(|id| id.0 as usize)
         .collect();
     if members.is_empty() {
         return false;
     }
-    let most = (members.len() - 1).min(world.cluster.hosts.len() - 3);
+    let count_max = (members.len() - 1).min(world.cluster.hosts.len() - 3);
     let all_run = world.cluster.hosts.iter().all(|host| host.node.is_some());
-    if !all_run || !world.cluster.gone.is_empty() || most < 2 {
+    if !all_run || !world.cluster.gone.is_empty() || count_max < 2 {
         return false;
     }
-    let many = world.rng.random_range(2..=most);
+    let count = world.rng.random_range(2..=count_max);
     let members: Vec<usize> = members.into_iter().collect();
-    let gone = members.choose_multiple(&mut world.rng, many);
-    let gone: BTreeSet<usize> = gone.copied().collect();
-    let left: Vec<usize> = (0..world.cluster.hosts.len())
+    let gone: BTreeSet<usize> = members
+        .choose_multiple(&mut world.rng, count)
+        .copied()
+        .collect();
+    let survivors: Vec<usize> = (0..world.cluster.hosts.len())
         .filter(|i| !gone.contains(i))
         .collect();
-    if world.cluster.machines_of(&left) < usize::from(world.profile.copies) {
+    if world.cluster.count_machines(&survivors) < usize::from(world.profile.copies) {
         return false;
     }
     // One member of the latest layout must remain, because a node that is leaving cannot
@@ -62,16 +64,17 @@ pub(crate) fn lose_nodes(world: &mut World) -> bool {
         return false;
     }
     // The data of nodes that were declared dead is lost as well.
-    let dead =
-        Vec::from_iter((0..world.cluster.hosts.len()).filter(|i| is_dead(NodeId(*i as u64))));
+    let dead: Vec<_> = (0..world.cluster.hosts.len())
+        .filter(|i| is_dead(NodeId(*i as u64)))
+        .collect();
     destroy_nodes(world, gone, &dead);
     true
 }
 
-/// Stops the nodes in `gone` permanently. Those in `without_data` have lost their data before.
+/// Permanently stops the nodes in `gone`. The nodes in `without_data` have already lost their data.
 pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_data: &[usize]) {
     let layouts = world.cluster.layouts();
-    let lost = |replica: &&usize| gone.contains(replica) || without_data.contains(replica);
+    let is_lost = |replica: &&usize| gone.contains(replica) || without_data.contains(replica);
     let keys = world.actors.keys_in(BUCKET).into_iter().filter(|key| {
         let partition = world
             .cluster
@@ -79,10 +82,11 @@ pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_da
             .partition_of(BUCKET, key.as_bytes());
         layouts.iter().any(|layout| {
             let replicas = world.cluster.replicas_in(layout, partition);
-            replicas.iter().filter(lost).count() > replicas.len() / 2
+            replicas.iter().filter(is_lost).count() > replicas.len() / 2
         })
     });
-    let (at, keys) = (world.now, keys.collect());
+    let at = world.now;
+    let keys = keys.collect();
     world.fault_log.disaster = Some(MultiNodeLoss::new(at, keys));
     world.fault_log.losses.push(DataLossEvent { at, key: None });
     for node in &gone {
@@ -93,12 +97,14 @@ pub(crate) fn destroy_nodes(world: &mut World, gone: BTreeSet<usize>, without_da
     world.count("permanently lost");
 }
 
-/// An operator asks a random remaining node to force a layout without the lost nodes.
+/// Requests a forced layout without the lost nodes, through a random survivor.
 pub(crate) fn force_layout(world: &mut World) {
-    let left: Vec<usize> = (0..world.cluster.hosts.len())
+    let survivors: Vec<usize> = (0..world.cluster.hosts.len())
         .filter(|i| !world.cluster.gone.contains(i))
         .collect();
-    let coordinator = *left.choose(&mut world.rng).expect("some nodes are left");
+    let coordinator = *survivors
+        .choose(&mut world.rng)
+        .expect("some nodes are left");
     let Some(node) = &world.cluster.hosts[coordinator].node else {
         return;
     };
@@ -108,15 +114,18 @@ pub(crate) fn force_layout(world: &mut World) {
     if dead.iter().all(|n| known.is_dead(*n)) {
         return;
     }
-    // A node that was declared dead before is left out, even if it still runs. It may join
-    // again after this change.
-    let left = left
+    // Omit nodes that were already declared dead, even if still running. They may rejoin after this
+    // change.
+    let members = survivors
         .into_iter()
         .filter(|i| !known.is_dead(NodeId(*i as u64)));
-    let (regions, machines) = (world.profile.regions, world.cluster.machines);
+    let regions = world.profile.regions;
+    let machines = world.cluster.machines;
     let apply = ApplyLayoutRequest {
         version: known.newest().version() + 1,
-        nodes: left.map(|i| node_spec(i, 1, regions, machines)).collect(),
+        nodes: members
+            .map(|i| node_spec(i, 1, regions, machines))
+            .collect(),
         dead,
         accept_loss: true,
         override_buckets: false,

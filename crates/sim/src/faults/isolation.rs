@@ -7,7 +7,8 @@ use crate::world::World;
 use crate::world::actors::Fault;
 use crate::world::events::Event;
 
-/// Begins in the first burst of increments, and ends in the second one or after it.
+/// An isolation that begins during the first burst of increments, and ends during or after the
+/// second.
 pub(crate) struct LongIsolationFault;
 
 impl Fault for LongIsolationFault {

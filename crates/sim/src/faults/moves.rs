@@ -1,10 +1,10 @@
-//! The scripted operator of the profile `linearizable-moves`. It checks rule L11 with two changes
-//! of the layout. The clients are idle during both, so that no round reaches the new replicas.
+//! The scripted operator of the `linearizable-moves` profile, which checks rule L11 with two layout
+//! changes. Clients are idle during both, so that no Paxos round reaches the new replicas.
 //!
-//! 1. All replicas move to nodes with slower clocks. The fencing tokens then rise only if the new
-//!    replicas have copied the acceptor rows.
-//! 2. The owner is declared dead, and does not hear of it. The network then splits, and each side
-//!    has a majority of one layout. The replica beside the old owner must not vote for it.
+//! 1. All replicas move to nodes with slower clocks. Fencing tokens then keep increasing only if
+//!    the new replicas have copied the acceptor rows.
+//! 2. The owner is declared dead without learning of it. The network then splits so that each side
+//!    has a majority of one layout. The replica on the old owner's side must not vote for it.
 
 use quorate_protocol::{ApplyLayoutRequest, Request};
 use quorate_ring::{NodeId, Partition};
@@ -24,7 +24,7 @@ const FIRST: [usize; 3] = [0, 1, 2];
 /// The replicas after the first change.
 const SECOND: [usize; 3] = [3, 4, 5];
 
-/// A layout change that the operator has asked for.
+/// A layout change that the operator has requested.
 struct Change {
     version: u64,
     members: Vec<usize>,
@@ -36,7 +36,7 @@ struct Change {
 #[derive(Default)]
 pub(crate) struct ReplicaMoveFault {
     ends_at: Option<u64>,
-    /// Whether the clients must begin no requests.
+    /// Whether clients must not start new requests.
     pauses_clients: bool,
     /// When the clients pause for the next change. `None` before the operator's first step.
     pause_at: Option<u64>,
@@ -44,10 +44,10 @@ pub(crate) struct ReplicaMoveFault {
     change: Option<Change>,
 }
 
-/// Makes the clocks of the first replicas as fast as allowed, and all others as slow.
+/// Sets the clocks of the first replicas as far ahead as allowed, and all others as far behind.
 fn skew_clocks(world: &mut World) {
-    let most_ms = (SKEW_US / 2_000) as i64;
-    for (nodes, offset_ms) in [(FIRST, most_ms), (SECOND, -most_ms)] {
+    let offset_ms_max = (SKEW_US / 2_000) as i64;
+    for (nodes, offset_ms) in [(FIRST, offset_ms_max), (SECOND, -offset_ms_max)] {
         for node in nodes {
             world.cluster.hosts[node].offset_ms = offset_ms;
             world.send_host_stats(node);
@@ -69,7 +69,7 @@ impl Change {
         let mut members = world.cluster.replicas_in(&layout, Partition(0));
         let zombie = Some(members.remove(0));
         let has_own_machine =
-            |node: &usize| world.cluster.machines_of(members.iter().chain([node])) == 3;
+            |node: &usize| world.cluster.count_machines(members.iter().chain([node])) == 3;
         let joiner = FIRST.into_iter().find(has_own_machine);
         members.push(joiner.expect("the first replicas are on three machines"));
         Change {
@@ -84,10 +84,13 @@ impl Change {
             world.faults.has_zombies = true;
             declare_dead(world, zombie);
         }
-        let spec = |node: &usize| node_spec(*node, 1, 1, world.cluster.machines);
         let apply = ApplyLayoutRequest {
             version: self.version,
-            nodes: self.members.iter().map(spec).collect(),
+            nodes: self
+                .members
+                .iter()
+                .map(|node| node_spec(*node, 1, 1, world.cluster.machines))
+                .collect(),
             dead: self.zombie.iter().map(|i| NodeId(*i as u64)).collect(),
             accept_loss: false,
             override_buckets: false,
@@ -111,10 +114,14 @@ impl ReplicaMoveFault {
     fn step(&mut self, world: &mut World) {
         let is_idle = !world.actors.needs(ActorRequirement::TimeToDrain);
         if let Some(change) = self.change.take_if(|change| change.is_complete(world)) {
-            (self.pauses_clients, self.pause_at, self.has_moved) = (false, None, true);
+            self.pauses_clients = false;
+            self.pause_at = None;
+            self.has_moved = true;
             if let Some(zombie) = change.zombie {
-                let is_beside = |node| node == zombie || node == change.members[0];
-                let side = Vec::from_iter((0..world.cluster.hosts.len()).map(is_beside));
+                let is_on_zombie_side = |node| node == zombie || node == change.members[0];
+                let side: Vec<_> = (0..world.cluster.hosts.len())
+                    .map(is_on_zombie_side)
+                    .collect();
                 world.network.split(&side);
                 return world.count("zombie with a majority");
             }

@@ -1,4 +1,4 @@
-//! Injects the fault kinds of the fault model at random times, into random nodes.
+//! Injects the fault model's faults into random nodes at random times.
 
 use quorate_node::{DataLossCause, Input};
 use quorate_ring::{Layout, NodeId};
@@ -7,9 +7,10 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use super::data_loss::{
-    Corruptor, DiskReplacer, corrupt_entry, corrupt_startup_row, lose_entry, may_lose,
+    Corruptor, DiskReplacer, corrupt_merkle_leaf, corrupt_startup_row, lose_merkle_leaf,
+    may_lose_data,
 };
-use super::{JUMPS_MS, one_region};
+use super::{JUMPS_MS, pick_random_region};
 use crate::fault_model::{FAULT_US_MAX, FaultKind, REGION_PAUSE_US_MAX};
 use crate::world::actors::{ActorRequirement, Fault};
 use crate::world::events::Event;
@@ -45,31 +46,32 @@ impl RandomFaults {
             // A link needs two ends.
             targets.push((only + 1) % nodes);
         }
-        let at = world.rng.random_range(0..targets.len());
-        let other = (at + world.rng.random_range(1..targets.len())) % targets.len();
-        let (victim, other) = (targets[at], targets[other]);
-        let while_us = world.rng.random_range(10_000..FAULT_US_MAX);
-        let power = !world.faults.os_durability;
-        let wipes = if world.profile.mixed { 0.7 } else { 0.2 };
+        let victim_index = world.rng.random_range(0..targets.len());
+        let other = (victim_index + world.rng.random_range(1..targets.len())) % targets.len();
+        let victim = targets[victim_index];
+        let other = targets[other];
+        let duration_us = world.rng.random_range(10_000..FAULT_US_MAX);
+        let loses_power = !world.faults.os_durability;
+        let wipe_chance = if world.profile.mixed { 0.7 } else { 0.2 };
         let name = match fault {
             FaultKind::Crash => {
                 // One process runs all nodes of a machine.
-                for i in world.cluster.on_machine_of(victim) {
+                for i in world.cluster.nodes_on_same_machine(victim) {
                     if world.cluster.hosts[i].node.is_some() {
-                        world.crash(i, power);
-                        world.schedule(while_us, Event::Start(i));
+                        world.crash(i, loses_power);
+                        world.schedule(duration_us, Event::Start(i));
                     }
                 }
                 "crash"
             }
             FaultKind::Stop => {
-                world.request_shutdown(victim, while_us);
+                world.request_shutdown(victim, duration_us);
                 "stop"
             }
             FaultKind::PowerLoss => {
                 for i in 0..nodes {
                     if world.cluster.hosts[i].node.is_some() {
-                        world.crash(i, power);
+                        world.crash(i, loses_power);
                         let delay = world.rng.random_range(10_000..2_000_000);
                         world.schedule(delay, Event::Start(i));
                     }
@@ -77,11 +79,11 @@ impl RandomFaults {
                 "power loss"
             }
             FaultKind::Pause => {
-                world.pause(victim, while_us);
+                world.pause(victim, duration_us);
                 "pause"
             }
             FaultKind::RegionPause => {
-                region_pause(world, victim);
+                pause_region(world, victim);
                 "region pause"
             }
             FaultKind::Partition => {
@@ -90,32 +92,30 @@ impl RandomFaults {
                 let side: Vec<bool> = if ignores_regions {
                     (0..nodes).map(|_| world.rng.random_bool(0.5)).collect()
                 } else {
-                    one_region(world)
+                    pick_random_region(world)
                 };
                 world.network.split(&side);
-                world.schedule(while_us, Event::Heal);
+                world.schedule(duration_us, Event::Heal);
                 "partition"
             }
             FaultKind::OneWay => {
                 world.network.cut(victim, other);
-                world.schedule(while_us, Event::Heal);
+                world.schedule(duration_us, Event::Heal);
                 "one-way link"
             }
             FaultKind::CutLink => {
                 world.network.cut(victim, other);
                 world.network.cut(other, victim);
-                world.schedule(while_us, Event::Heal);
+                world.schedule(duration_us, Event::Heal);
                 "cut link"
             }
             FaultKind::FullDisk => {
-                if let Some(epoch) = world
-                    .cluster
-                    .running_epoch(victim)
-                    .filter(|_| !world.cluster.hosts[victim].paused)
+                if let Some(epoch) = world.cluster.running_epoch(victim)
+                    && !world.cluster.hosts[victim].paused
                 {
                     world.fill_disk(victim, true);
                     world.schedule(
-                        while_us,
+                        duration_us,
                         Event::DiskSpaceFreed {
                             node: victim,
                             epoch,
@@ -127,17 +127,17 @@ impl RandomFaults {
             FaultKind::FailingReads => {
                 world.cluster.hosts[victim].reads_fail =
                     [0.02, 0.2, 1.0][world.rng.random_range(0..3)];
-                world.schedule(while_us, Event::Readable(victim));
+                world.schedule(duration_us, Event::Readable(victim));
                 "failing reads"
             }
             FaultKind::ClockJump => {
-                let jumped = world.fault_log.clocks_jumped.first().copied();
-                let victim = jumped
-                    .filter(|_| world.actors.needs(ActorRequirement::OneWrongClock))
-                    .unwrap_or(victim);
+                let victim = match world.fault_log.clocks_jumped.first() {
+                    Some(jumped) if world.actors.needs(ActorRequirement::OneWrongClock) => *jumped,
+                    _ => victim,
+                };
                 let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
-                // If most clocks show the same wrong time, the nodes cannot notice it. They would
-                // delete the data of values that have not expired.
+                // If most clocks agree on the wrong time, the nodes cannot detect it, and would
+                // delete values that have not expired.
                 let same = world
                     .cluster
                     .hosts
@@ -147,17 +147,17 @@ impl RandomFaults {
                 let is_outvoted =
                     !world.profile.lifecycle || world.cluster.layouts().iter().all(has_majority);
                 if 2 * (same.count() + 1) <= nodes && is_outvoted {
-                    world.set_jump(victim, jump_ms);
+                    world.set_clock_jump(victim, jump_ms);
                     // This is usually long enough for every node to notice, and for clients to
                     // write in the meantime.
-                    world.schedule(while_us * 4, Event::SetClock(victim));
+                    world.schedule(duration_us * 4, Event::SetClock(victim));
                 }
                 "clock jump"
             }
             FaultKind::Rollback
-                if world.rng.random_bool(wipes) && self.disks.empty_disk(world, victim) =>
+                if world.rng.random_bool(wipe_chance) && self.disks.wipe_disk(world, victim) =>
             {
-                world.schedule(while_us, Event::Start(victim));
+                world.schedule(duration_us, Event::Start(victim));
                 "empty disk"
             }
             FaultKind::Rollback => {
@@ -169,21 +169,21 @@ impl RandomFaults {
             }
             FaultKind::Corruption if world.profile.linearizable && world.rng.random_bool(0.25) => {
                 if corrupt_startup_row(world, victim, Family::Meta, b"acceptor/") {
-                    world.schedule(while_us, Event::Start(victim));
+                    world.schedule(duration_us, Event::Start(victim));
                     "corrupt acceptor row"
                 } else {
                     "nothing to lose"
                 }
             }
             FaultKind::Corruption if world.rng.random_bool(0.3) => {
-                if corrupt_entry(world, victim) {
+                if corrupt_merkle_leaf(world, victim) {
                     "corrupt entry of a tree"
                 } else {
                     "nothing to lose"
                 }
             }
             FaultKind::RecordLoss if world.rng.random_bool(0.1) => {
-                if lose_entry(world, victim) {
+                if lose_merkle_leaf(world, victim) {
                     "lost entry of a tree"
                 } else {
                     "nothing to lose"
@@ -191,7 +191,7 @@ impl RandomFaults {
             }
             FaultKind::Corruption if world.rng.random_bool(0.3) => {
                 if corrupt_startup_row(world, victim, Family::Vnodes, b"") {
-                    world.schedule(while_us, Event::Start(victim));
+                    world.schedule(duration_us, Event::Start(victim));
                     "corrupt clock"
                 } else {
                     "nothing to lose"
@@ -208,11 +208,11 @@ impl RandomFaults {
                 }
             }
             FaultKind::LoseUnsyncedData => {
-                if world.cluster.running_epoch(victim).is_some() && may_lose(world, victim) {
+                if world.cluster.running_epoch(victim).is_some() && may_lose_data(world, victim) {
                     world.crash(victim, true);
                     world.cluster.hosts[victim].loss = Some(DataLossCause::Unsynced);
                     world.fault_log.record_loss(world.now, victim);
-                    world.schedule(while_us, Event::Start(victim));
+                    world.schedule(duration_us, Event::Start(victim));
                 }
                 "power loss of one under os"
             }
@@ -241,15 +241,17 @@ pub(crate) fn schedule_fault(world: &mut World) {
 
 /// Pauses most other nodes in this node's region. The previous pause must have ended and all
 /// nodes must be connected, so that pauses never add up to a stall.
-fn region_pause(world: &mut World, spared: usize) {
-    if world.fault_log.spared_by_region_pause(world.now).is_some() || !world.network.is_whole() {
+fn pause_region(world: &mut World, spared: usize) {
+    if world.fault_log.spared_by_region_pause(world.now).is_some()
+        || !world.network.is_fully_connected()
+    {
         return;
     }
     let duration_us = world.rng.random_range(10_000..REGION_PAUSE_US_MAX);
     world.fault_log.region_pause =
         Some((spared, world.now + duration_us + 2 * CONNECTION_CHECK_US));
     for i in 0..world.cluster.hosts.len() {
-        if i != spared && !world.cluster.is_far(spared, i) && world.rng.random_bool(0.9) {
+        if i != spared && !world.cluster.is_cross_region(spared, i) && world.rng.random_bool(0.9) {
             world.pause(i, duration_us);
         }
     }

@@ -1,15 +1,15 @@
-//! Rolling restarts with graceful shutdown. In the profile `restarts`, an operator restarts one
-//! node after the other. No command of a Redis client at another node may fail meanwhile.
+//! Rolling restarts with graceful shutdown, for the `restarts` profile. While a node restarts, no
+//! Redis command at any other node may fail.
 
 use rand::Rng;
 
-use super::is_operator_free;
+use super::is_ready_for_operator;
 use crate::world::World;
 use crate::world::actors::Fault;
 
-/// The longest pause between two looks of the operator at the cluster.
+/// The maximum interval between two restart attempts.
 const RESTART_GAP_US_MAX: u64 = 2_000_000;
-/// The longest time from the request to stop until the next start.
+/// The maximum time from a shutdown request to the restart.
 const RESTART_US_MAX: u64 = 1_500_000;
 
 pub(crate) struct RollingRestartFault;
@@ -19,14 +19,14 @@ impl Fault for RollingRestartFault {
         world.set_timer::<Self>(1_000_000);
     }
 
-    /// The operator restarts a node, unless the last step is still under way.
+    /// Restarts a random node, unless the previous operator action is still in progress.
     fn on_timer(&mut self, world: &mut World) {
         if world.healing {
             return;
         }
         let gap = world.rng.random_range(0..RESTART_GAP_US_MAX);
         world.set_timer::<Self>(gap);
-        if is_operator_free(world) {
+        if is_ready_for_operator(world) {
             let node = world.rng.random_range(0..world.cluster.hosts.len());
             let restart_us = world.rng.random_range(0..RESTART_US_MAX);
             world.fault_log.restarted = Some(node);

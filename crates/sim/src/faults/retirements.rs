@@ -13,13 +13,13 @@ impl Fault for RegionRejoinFault {
             world.run_for(SETTLE_US);
             let mut nodes = 0..world.cluster.hosts.len();
             let Some((node, apply)) =
-                nodes.find_map(|n| Some((n, world.cluster.layout_request(n, true)?)))
+                nodes.find_map(|n| Some((n, world.cluster.region_change_request(n, true)?)))
             else {
                 return;
             };
             world.send_own_request(0, node, apply);
         }
-        let why = "the retired region cannot return".to_owned();
-        world.violations.push(why);
+        let violation = "the retired region cannot return".to_owned();
+        world.violations.push(violation);
     }
 }

@@ -1,12 +1,12 @@
-//! Rolling upgrades from this version to a next one, and downgrades, under load and faults. At the
-//! end, all nodes run the new version, and the cluster's feature level rises.
+//! Rolling upgrades and downgrades between this version and a simulated next one, under load and
+//! faults. At the end, all nodes run the new version and the cluster's feature level is raised.
 //!
-//! The new version has [`TEST_FEATURE_LEVELS`], so it allows buckets of kind `redis` only at its
-//! new level. An operator tries again and again to create one. A node of the old version must never
-//! have such a bucket in its table, because a real old version cannot read what a later level adds.
-//! The old version here would create it, so the operator asks only new nodes, and no workload has
-//! one. In `mixed`, workloads do create Redis buckets, so the rule covers only the operator's
-//! bucket.
+//! The new version has [`TEST_FEATURE_LEVELS`], so it allows `redis` buckets only at its new level.
+//! An operator repeatedly tries to create one. A node on the old version must never have such a
+//! bucket in its table, because a real old version cannot read what a later level adds. The
+//! simulated old version would create the bucket, so the operator contacts only upgraded nodes, and
+//! no workload uses Redis buckets. In `mixed`, workloads do use them, so the check covers only the
+//! operator's bucket.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +17,12 @@ use rand::Rng;
 
 use super::completion::finish_change;
 use crate::profile::Mutant;
-use crate::requests::{of_kind, set_bucket};
+use crate::requests::{properties_with_kind, set_bucket};
 use crate::world::actors::{ActorRequirement, Fault, Observation};
 use crate::world::{SETTLE_US, World};
 
-/// The new version with the defect [`Mutant::ForgetFeatureLevel`]: it does not know that something
-/// needs the new level.
+/// The new version's feature levels under [`Mutant::ForgetFeatureLevel`]: `redis` buckets are not
+/// gated on the new level.
 const FORGETFUL_LEVELS: FeatureLevels = &[
     TEST_FEATURE_LEVELS[0],
     FeatureLevelSpec {
@@ -34,7 +34,7 @@ const FORGETFUL_LEVELS: FeatureLevels = &[
 const STEP_US: u64 = 1_000_000;
 /// How long nodes take to connect after a start.
 const CONNECT_US: u64 = 2_000_000;
-/// Maximum time from the healing until the feature level has risen, without layout changes.
+/// The time limit for raising the feature level after healing, excluding layout changes.
 const UPGRADE_US: u64 = 90_000_000;
 /// The bucket that needs the new level.
 const NEW_BUCKET: &str = "sessions";
@@ -48,7 +48,7 @@ impl Fault for RollingUpgradeFault {
 
     fn on_timer(&mut self, world: &mut World) {
         if !world.healing {
-            update(world);
+            run_operator_step(world);
         }
     }
 
@@ -60,13 +60,13 @@ impl Fault for RollingUpgradeFault {
         }
     }
 
-    /// Installs the new version on all nodes, raises the level, and uses what is new.
+    /// Upgrades all nodes, raises the feature level, and creates a bucket that requires it.
     fn heal(&mut self, world: &mut World) {
         for i in 0..world.cluster.hosts.len() {
             if world.cluster.hosts[i].node.is_none() {
                 choose_version(world, i);
-            } else if !is_new(world, i) {
-                install(world, i);
+            } else if !runs_new_version(world, i) {
+                switch_version(world, i);
             }
         }
         let mut until = world.now + UPGRADE_US;
@@ -85,10 +85,11 @@ impl Fault for RollingUpgradeFault {
             until += world.now - began;
         }
         if !has_new_level(world) {
-            let why = "the feature level of the cluster does not rise, although all nodes know it";
-            return world.violations.push(why.to_owned());
+            let violation =
+                "the feature level of the cluster does not rise, although all nodes know it";
+            return world.violations.push(violation.to_owned());
         }
-        // The nodes may have just started, if the level has risen before.
+        // If the level was already raised, the nodes may have only just restarted.
         world.run_for(SETTLE_US);
         let coordinator = world
             .cluster
@@ -96,8 +97,8 @@ impl Fault for RollingUpgradeFault {
             .iter()
             .position(|host| host.node.is_some());
         let mut response = None;
-        // The asked node may have missed that the bucket was created before. It then rejects the
-        // request once, and the client repeats it.
+        // The coordinator may not know that the bucket already exists. It then rejects the request
+        // once, and the client retries.
         for _ in 0..2 {
             let caller = create_new_bucket(world, coordinator.unwrap_or_default());
             world.run_for(SETTLE_US);
@@ -129,35 +130,36 @@ fn new_version(world: &World) -> FeatureLevels {
     }
 }
 
-fn is_new(world: &World, i: usize) -> bool {
+fn runs_new_version(world: &World, i: usize) -> bool {
     world.cluster.hosts[i].feature_levels.len() > FEATURE_LEVELS.len()
 }
 
 /// Whether the old version can read the data of this node, and an operator may install it.
-fn may_be_old(world: &World, i: usize) -> bool {
+fn can_run_old_version(world: &World, i: usize) -> bool {
     !world.healing && world.cluster.hosts[i].disk.feature_level() <= 1
 }
 
-/// An operator takes the next step: installs another version on a node, tries to raise the
-/// level of the cluster, or tries to use what is new.
-fn update(world: &mut World) {
+/// Performs a random operator action: switches a node's version, tries to raise the feature level,
+/// or tries to create a bucket that requires the new level.
+fn run_operator_step(world: &mut World) {
     let i = world.rng.random_range(0..world.cluster.hosts.len());
     match world.rng.random_range(0..4) {
         _ if world.actors.needs(ActorRequirement::TimeToCreate) => {}
         0 | 1 if world.cluster.hosts[i].node.is_some() && !world.cluster.hosts[i].paused => {
-            install(world, i)
+            switch_version(world, i)
         }
-        2 if is_new(world, i) => {
-            // Only this succeeds while clients work, because it needs the new version on all
-            // nodes of the layout. The others then hear of a level that they do not know.
+        2 if runs_new_version(world, i) => {
+            // Raising the level requires the new version on all layout members, so under load it
+            // succeeds only after upgrading them here. Other nodes then learn of a level that they
+            // do not support.
             let mut delay = 0;
             if world.rng.random_bool(0.5) {
-                install_on_members(world, i);
+                upgrade_members(world, i);
                 delay = CONNECT_US;
             }
             raise_level(world, delay, i);
         }
-        _ if is_new(world, i) => {
+        _ if runs_new_version(world, i) => {
             create_new_bucket(world, i);
         }
         _ => {}
@@ -165,26 +167,31 @@ fn update(world: &mut World) {
     schedule_step(world);
 }
 
-/// Installs the new version on all nodes of the layout that this node knows.
-fn install_on_members(world: &mut World, coordinator: usize) {
+/// Upgrades all members of the coordinator's newest layout.
+fn upgrade_members(world: &mut World, coordinator: usize) {
     let Some(node) = &world.cluster.hosts[coordinator].node else {
         return;
     };
-    let members = node.layouts().newest().nodes().iter();
-    let members: Vec<usize> = members.map(|spec| spec.id.0 as usize).collect();
+    let members: Vec<usize> = node
+        .layouts()
+        .newest()
+        .nodes()
+        .iter()
+        .map(|spec| spec.id.0 as usize)
+        .collect();
     for i in members {
-        if world.cluster.hosts[i].node.is_some() && !is_new(world, i) {
-            install(world, i);
+        if world.cluster.hosts[i].node.is_some() && !runs_new_version(world, i) {
+            switch_version(world, i);
         }
     }
 }
 
-/// Replaces the version of a running node by the other one, and restarts the node.
-fn install(world: &mut World, i: usize) {
+/// Restarts a running node with the other version.
+fn switch_version(world: &mut World, i: usize) {
     let disk = &world.cluster.hosts[i].disk;
     disk.sync_up_to(disk.pending().last);
     world.crash(i, false);
-    let is_new = !is_new(world, i) || !may_be_old(world, i);
+    let is_new = !runs_new_version(world, i) || !can_run_old_version(world, i);
     world.cluster.hosts[i].feature_levels = if is_new {
         new_version(world)
     } else {
@@ -193,27 +200,25 @@ fn install(world: &mut World, i: usize) {
     if !world.healing {
         world.count("other version");
     }
-    // A fault does not observe the starts that it causes.
+    // A fault does not observe the node starts that it causes, so choose the version here.
     choose_version(world, i);
     world.start(i);
 }
 
-/// Chooses the version of a node that starts. It is the new one if the old one cannot read the
-/// data. If the cluster has the new level and the disk has not, because it is empty or
-/// restored, the operator often installs the old version by mistake.
+/// Chooses the version of a starting node: the new one if the old one cannot read its data. If the
+/// cluster is at the new level but the disk is not, because it is empty or restored, the operator
+/// often installs the old version by mistake.
 fn choose_version(world: &mut World, i: usize) {
-    let mut nodes = world
+    let has_new_level = world
         .cluster
-        .hosts
-        .iter()
-        .filter_map(|host| host.node.as_ref());
-    let has_new_level = nodes.any(|node| node.layouts().current.feature_level() > 1);
-    if may_be_old(world, i) {
+        .running()
+        .any(|node| node.layouts().current.feature_level() > 1);
+    if can_run_old_version(world, i) {
         if has_new_level && world.rng.random_bool(0.5) {
             world.count("old version after the upgrade");
             world.cluster.hosts[i].feature_levels = FEATURE_LEVELS;
         }
-    } else if !is_new(world, i) {
+    } else if !runs_new_version(world, i) {
         world.cluster.hosts[i].feature_levels = new_version(world);
     }
 }
@@ -237,20 +242,19 @@ fn raise_level(world: &mut World, delay: u64, coordinator: usize) {
 }
 
 fn create_new_bucket(world: &mut World, coordinator: usize) -> u64 {
-    let create = set_bucket(NEW_BUCKET, of_kind(BucketKind::Redis));
+    let create = set_bucket(NEW_BUCKET, properties_with_kind(BucketKind::Redis));
     world.send_own_request(0, coordinator, create)
 }
 
-/// Checks that no node of the old version was sent what it cannot read.
+/// Checks that no node on the old version has received a bucket that it cannot read.
 fn check_versions(world: &mut World) {
     for i in 0..world.cluster.hosts.len() {
-        let Some(node) = world.cluster.hosts[i]
-            .node
-            .as_ref()
-            .filter(|_| !is_new(world, i))
-        else {
+        let Some(node) = &world.cluster.hosts[i].node else {
             continue;
         };
+        if runs_new_version(world, i) {
+            continue;
+        }
         let is_too_old = node.unsupported_feature_level().is_some();
         let is_unreadable = |entry: BucketEntry| {
             let properties = entry.properties.as_ref();
@@ -264,16 +268,14 @@ fn check_versions(world: &mut World) {
         }
         if is_too_old {
             world.count("too old for its cluster");
-            install(world, i);
+            switch_version(world, i);
         }
     }
 }
 
 fn has_new_level(world: &World) -> bool {
-    let mut nodes = world
+    world
         .cluster
-        .hosts
-        .iter()
-        .filter_map(|host| host.node.as_ref());
-    nodes.all(|node| node.layouts().current.feature_level() == 2)
+        .running()
+        .all(|node| node.layouts().current.feature_level() == 2)
 }

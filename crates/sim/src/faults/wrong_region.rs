@@ -2,11 +2,11 @@
 
 use rand::Rng;
 
-use super::{JUMPS_MS, one_region};
+use super::{JUMPS_MS, pick_random_region};
 use crate::world::World;
 use crate::world::actors::Fault;
 
-/// The time in which all nodes notice a jump, a cut or a restart, in microseconds.
+/// The time within which all nodes detect a clock jump, a partition or a restart, in microseconds.
 const NOTICE_US: u64 = 4_000_000;
 
 /// Runs its whole script in [`Fault::start`], so it must be the last fault of a run.
@@ -15,22 +15,22 @@ pub(crate) struct RegionClockJumpFault;
 impl Fault for RegionClockJumpFault {
     fn start(&mut self, world: &mut World) {
         for _ in 0..3 {
-            run_wrong_region(world);
+            run_clock_jump_round(world);
         }
     }
 }
 
-/// One round of the script. The clocks of a region jump together. The region is cut
-/// off, and some of its nodes crash. Then only an outvoted minority may refuse to store times,
-/// and it must. After the correction, no node may reject.
-fn run_wrong_region(world: &mut World) {
+/// Runs one round: a region's clocks jump together, the region is partitioned, and some of its
+/// nodes crash. Exactly the outvoted minority must then reject timestamped writes. Once the clocks
+/// are corrected, no node may reject them.
+fn run_clock_jump_round(world: &mut World) {
     world.run_for(NOTICE_US);
     check_clock_faults(world, "all clocks are right", |_| Some(false));
-    let is_wrong = one_region(world);
-    let wrong = Vec::from_iter((0..is_wrong.len()).filter(|i| is_wrong[*i]));
+    let is_wrong = pick_random_region(world);
+    let wrong: Vec<_> = (0..is_wrong.len()).filter(|i| is_wrong[*i]).collect();
     let jump_ms = JUMPS_MS[world.rng.random_range(0..JUMPS_MS.len())];
     for i in &wrong {
-        world.set_jump(*i, jump_ms);
+        world.set_clock_jump(*i, jump_ms);
     }
     world.run_for(NOTICE_US);
     world.network.split(&is_wrong);
@@ -48,18 +48,20 @@ fn run_wrong_region(world: &mut World) {
             .iter()
             .filter(|other| **other == is_wrong[i])
             .count();
-        // A half was a minority if one of its nodes went down before the cut was noticed.
-        let is_open = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
-        (!is_open).then_some(2 * side < is_wrong.len())
+        // Half of the nodes were a minority if one of them crashed before the partition was
+        // detected.
+        let is_ambiguous = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
+        (!is_ambiguous).then_some(2 * side < is_wrong.len())
     };
     check_clock_faults(world, "the regions disagree and are cut apart", is_minority);
     for i in &wrong {
-        world.set_jump(*i, 0);
+        world.set_clock_jump(*i, 0);
     }
     world.network.heal();
 }
 
-/// Checks which nodes refuse to store times. `must_reject` returns `None` if both are right.
+/// Checks which nodes reject timestamped writes. `must_reject` returns `None` if either behaviour
+/// is allowed.
 fn check_clock_faults(world: &mut World, when: &str, must_reject: impl Fn(usize) -> Option<bool>) {
     for (i, host) in world.cluster.hosts.iter().enumerate() {
         let fault = host

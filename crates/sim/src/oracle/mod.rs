@@ -1,136 +1,127 @@
 //! The history checker, in the style of Jepsen: verifies the requests and responses of all clients
 //! against the consistency model.
 //!
-//! The oracle knows nothing about the inside of the nodes. Its rules follow. *At rest* means after
-//! the run: all faults have ended, and the replicas have converged.
+//! The oracle treats the nodes as a black box, and applies the rules below. *At rest* means after
+//! the run, when all faults have ended and the replicas have converged.
 //!
 //! **Puts and deletes**
 //!
-//! - An acknowledged put is *live* or *superseded*. It is superseded if another put or delete may
-//!   have happened whose context contained its value. A put without a context replaces the values
-//!   that its coordinator has. The coordinator reports them, and they count like those in a
-//!   context. If any other value disappears, it is lost. A delete without a context may have
-//!   removed any value that was there. So it supersedes every put that began before the delete
-//!   ended. If the outcome of the delete is unknown, it supersedes any put.
-//! - A drop of the bucket affects every key. It supersedes every put that was not acknowledged, and
-//!   every put that began before the drop ended. If the outcome of the drop is unknown, it
-//!   supersedes any put. It also supersedes a put whose `w` replicas need not overlap with the
-//!   majority that knows of the drop. An acknowledged drop removes all values that were
-//!   acknowledged before it began. A get whose quorum overlaps with that majority does not show
-//!   these values.
-//! - An operation that failed did nothing. An operation of unknown outcome may have happened at any
+//! - An acknowledged put is *live* or *superseded*. It is superseded if another put or delete whose
+//!   context contained its value may have taken effect. A put without a context replaces the values
+//!   on its coordinator, which reports them so that they count as its context. Any other value that
+//!   disappears is lost. A delete without a context may have removed any existing value, so it
+//!   supersedes every put that began before it ended, or any put if its outcome is unknown.
+//! - A bucket drop affects every key. It supersedes every unacknowledged put, and every put that
+//!   began before it ended, or any put if its outcome is unknown. It also supersedes a put whose
+//!   `w` replicas need not overlap with the majority that knows of the drop. An acknowledged drop
+//!   removes all values that were acknowledged before it began. A get whose quorum overlaps with
+//!   that majority does not return these values.
+//! - A failed operation had no effect. An operation with an unknown outcome may take effect at any
 //!   time after it began, or never.
-//! - If a put or delete with a context was acknowledged, the values in its context are never there
-//!   at rest.
-//! - Values that are shown together are concurrent: none was in the context of another. The reason
-//!   is that a put writes its value and removes the values in its context in one record. So no
-//!   replica can show the new value without hiding the old ones.
+//! - The values in the context of an acknowledged put or delete are absent at rest.
+//! - Values that are returned together are concurrent: none was in another's context. A put adds
+//!   its value and removes those in its context in a single record, so no replica can return the
+//!   new value without hiding the old ones.
 //!
 //! **Conditional writes**
 //!
-//! - A conditional write reads first and removes what it finds. So it is treated like a delete
-//!   without a context, with one exception: its condition may be that the key has no value, or only
-//!   one named value. Then it found no other live value, and it supersedes only the named value. If
-//!   any other value is gone, another operation has removed it.
-//! - A conditional write has certainly removed every value that its read must have found. That
-//!   holds even if the read found only a tombstone, and other replicas still hold the value. So
-//!   such a value is never shown together with the written one.
-//! - The condition must have been true. This is checked with all acknowledged puts that the write's
-//!   read must have found. Each of them must lead to a delete, or to the named value if the
-//!   condition names one. To lead to something means to be superseded by it, directly or in several
-//!   steps. If a write is rejected because the key has no value, it is checked like a get that
-//!   shows nothing.
+//! - A conditional write reads first and removes what it finds, so it is treated like a delete
+//!   without a context. The exception is a condition that the key has no value, or only one named
+//!   value. Such a write found no other live value, so it supersedes at most the named one. If any
+//!   other value is gone, another operation must have removed it.
+//! - A conditional write removes every value that its read must have found, even if the read found
+//!   only a tombstone while other replicas still hold the value. Such a value is never returned
+//!   together with the written one.
+//! - The condition must have been true. Every acknowledged put that the write's read must have
+//!   found must have been superseded, directly or transitively, by a delete or by the named value.
+//!   A write that is rejected because the key has no value is checked like an empty get.
 //!
 //! **Gets**
 //!
-//! - Suppose that the quorum of a get overlaps with that of an acknowledged put (`r + w > n`), and
-//!   that the put ended before the get began. Then the get shows the put's value or something that
-//!   superseded it. There may be several steps between the two, each of which began before the get
-//!   ended. This guarantee is *regular*, not atomic: while a put is under way, one get may show it
-//!   and a later one may not.
-//! - Such a get does not show values that an acknowledged put or delete had removed before the get
-//!   began.
-//! - A value that any get has shown is never lost, regardless of the outcome of its put. At rest it
-//!   is live or superseded, and the values in the context of its put stay removed. The reason is
-//!   that the reader may have removed the shown value. It must not find the values that this value
-//!   had replaced.
-//! - A get within a session shows the values that the session had put or been shown for this key,
-//!   or what superseded them. It does not show values that the session had removed or seen
+//! - If an acknowledged put ended before a get began and their quorums overlap (`r + w > n`), the
+//!   get returns the put's value or one that superseded it, possibly through a chain of writes that
+//!   all began before the get ended. This guarantee is *regular*, not atomic: while a put is in
+//!   flight, one get may return it and a later one may not.
+//! - Such a get does not return values that an acknowledged put or delete removed before it began.
+//! - A value that any get has returned is never lost, regardless of the outcome of its put. At rest
+//!   it is live or superseded, and the values in its put's context remain removed. Otherwise a
+//!   reader that deletes the returned value would see the replaced values reappear.
+//! - A get within a session returns the values that the session has written or read for this key,
+//!   or those that superseded them. It does not return values that the session has removed or seen
 //!   replaced. This holds for all quorums.
 //!
 //! **Expiry**
 //!
-//! - Two times matter for a value with a TTL: its expiry time minus the allowed clock skew, and its
-//!   expiry time plus the allowed clock skew. From the first time on, the value may be gone. It
-//!   then counts as superseded, although no operation superseded it. From the second time on,
-//!   nothing shows it. A write that reads first need not have removed an expired value, because its
-//!   read may not have found the value any more. If a clock jumped, nothing is checked about values
-//!   with a TTL.
+//! - A value with a TTL may be gone from its expiry time minus the allowed clock skew, and then
+//!   counts as superseded. After its expiry time plus the skew, no read returns it. A write that
+//!   reads first need not have removed an expired value, because its read may no longer have found
+//!   it. If a clock jumped, values with a TTL are not checked.
 //!
 //! **Listings**
 //!
-//! - A listing is like a get of every key that shows no values. If its quorum overlaps with that of
-//!   an acknowledged put that ended before the listing began, it lists the put's key. The exception
-//!   is a key whose values may all have been deleted. If everything that was ever put under a key
-//!   had been removed before, the listing does not show the key. No listing shows a key that no
-//!   client put. At rest, a listing shows exactly the keys that have values (a final check).
-//!
-//! - If a listing has one page and there are no faults, it shows all of a batch or nothing. So the
-//!   page does not show the value of one write beside a value that another write of the same batch
-//!   has replaced.
+//! - A listing is like a get of every key, without the values. If its quorum overlaps with that of
+//!   an acknowledged put that ended before it began, it includes the put's key, unless all of the
+//!   key's values may have been deleted. It omits a key whose values were all removed earlier, and
+//!   any key that no client wrote. At rest, it returns exactly the keys that have values (a final
+//!   check).
+//! - Without faults, a single-page listing observes each batch atomically: it never returns the
+//!   value of one write together with a value that another write of the same batch has replaced.
 //!
 //! **Lost data**
 //!
-//! - If a write may have had only one copy, it may be lost with a disk ([`Operation::fragile`]).
-//!   Nothing follows from such a write. Such a drop may take effect again later, like a drop of
-//!   unknown outcome.
+//! - A write that may have had only one replica may be lost with a disk ([`Operation::fragile`]),
+//!   so the oracle infers nothing from it. A fragile drop may take effect again later, like a drop
+//!   with an unknown outcome.
 //! - If a disk lost one record, reads may miss writes to that key that began before the loss. Such
 //!   reads prove nothing about these writes ([`Operation::copy_lost`]). All rules hold for later
-//!   writes to the same key, even while the record is repaired.
+//!   writes to the same key, even while the record is being repaired.
 //!
 //! **Fallbacks**
 //!
-//! - If fallbacks may replace primaries, quorums may not overlap even if `r + w > n`. Then only the
-//!   primaries that certainly took part count. That is the number that `pw` and `pr` ask for, or
-//!   the number that was needed because there were not enough fallbacks. When these rules say that
-//!   quorums overlap, they mean these numbers.
+//! - Sloppy quorums may not overlap even if `r + w > n`. Only primaries that are guaranteed to have
+//!   participated count: the number that `pw` and `pr` require, or the number that was needed for
+//!   lack of fallbacks. Quorum overlap in these rules refers to those numbers.
 //!
 //! **Regions**
 //!
-//! - Two local quorums overlap only if they are in the same region. A request counts for the region
-//!   of the node that got it. A conditional write counts for the region of its owner.
+//! - Two local quorums overlap only if they are in the same region. A request belongs to the region
+//!   of the node that received it, and a conditional write to the region of its owner.
 //!
-//! The oracle does not use dots. `world` checks all messages to ensure that no dot ever names two
-//! values.
+//! The oracle does not use dots. `world` checks all messages to ensure that no dot ever identifies
+//! two values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Condition, Kind, Operation, Outcome};
 
-/// Checks all operations on one key. `n` is its number of replicas. `at_rest` has the values that a
-/// read of all replicas showed at rest. Returns the violations.
+/// Checks all operations on one key, and returns the violations. `n` is the replication factor, and
+/// `at_rest` holds the values from a final read of all replicas.
 #[must_use]
 pub fn check_key(key: &str, n: usize, history: &[Operation], at_rest: &[u64]) -> Vec<String> {
     let checker = KeyChecker::new(key, n, history);
-    let mut found = Vec::new();
-    checker.acknowledged_puts_survive(at_rest, &mut found);
-    checker.removed_stays_removed(at_rest, &mut found);
-    checker.strict_gets_are_regular(&mut found);
-    checker.conditions_were_kept(&mut found);
-    checker.sessions_hold(&mut found);
+    let mut violations = Vec::new();
+    checker.check_acknowledged_puts_survive(at_rest, &mut violations);
+    checker.check_no_resurrection(at_rest, &mut violations);
+    checker.check_strict_gets_are_regular(&mut violations);
+    checker.check_conditions(&mut violations);
+    checker.check_session_guarantees(&mut violations);
     for op in &checker.operations {
-        if let Kind::Get(shown) = &op.kind {
-            checker.siblings_are_concurrent(&format!("get {}", op.id), shown, &mut found);
+        if let Kind::Get(returned) = &op.kind {
+            checker.check_siblings_are_concurrent(
+                &format!("get {}", op.id),
+                returned,
+                &mut violations,
+            );
         }
     }
-    checker.siblings_are_concurrent("the read at rest", at_rest, &mut found);
-    found
+    checker.check_siblings_are_concurrent("the read at rest", at_rest, &mut violations);
+    violations
 }
 
-/// The latest time at which a write may have read the key and taken effect. A write of unknown
-/// outcome may take effect at any later time. So may an acknowledged drop, if most of the nodes
-/// that knew of it are lost.
-fn latest(op: &Operation) -> u64 {
+/// Returns the latest time at which a write may have read the key and taken effect. This is
+/// unbounded if its outcome is unknown, or if it is a drop and most nodes that knew of it were
+/// lost.
+fn latest_effect_time(op: &Operation) -> u64 {
     match op.outcome {
         Outcome::Ok if op.fragile && op.kind == Kind::Drop => u64::MAX,
         Outcome::Unknown => u64::MAX,
@@ -138,19 +129,19 @@ fn latest(op: &Operation) -> u64 {
     }
 }
 
-/// Checks whether listings were right about one key. `n` is its number of replicas. Returns the
-/// violations.
+/// Checks all listings with respect to one key, and returns the violations. `n` is the replication
+/// factor.
 #[must_use]
 pub fn check_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String> {
     let checker = KeyChecker::new(key, n, history);
-    let mut found = Vec::new();
-    checker.pages_show_whole_batches(history, &mut found);
+    let mut violations = Vec::new();
+    checker.check_batch_atomicity(history, &mut violations);
     for list in history.iter().filter(|op| op.outcome == Outcome::Ok) {
         let Kind::List(keys) = &list.kind else {
             continue;
         };
         if !keys.is_sorted_by(|a, b| a < b) {
-            found.push(format!("listing {} is out of order: {keys:?}", list.id));
+            violations.push(format!("listing {} is out of order: {keys:?}", list.id));
         }
         let r = list.strict.1;
         if keys.iter().any(|k| k == key) {
@@ -158,17 +149,17 @@ pub fn check_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
                 .puts
                 .values()
                 .filter(|put| put.start <= list.end && put.outcome != Outcome::Fail);
-            let gone = |put: &Operation| {
-                if has_ended(put, list.start) {
+            let is_gone = |put: &Operation| {
+                if has_expired(put, list.start) {
                     return true;
                 }
                 let mut removers = checker.removers(put);
                 removers.any(|op| {
-                    op.acknowledged() && op.end < list.start && op.is_met_by(list, list.end, n)
+                    op.acknowledged() && op.end < list.start && op.is_visible_to(list, list.end, n)
                 })
             };
-            if begun.all(|put| gone(put)) {
-                found.push(format!(
+            if begun.all(|put| is_gone(put)) {
+                violations.push(format!(
                     "key {key}: listing {} (r={r}) shows it, but nothing was there any more when \
                      it began",
                     list.id
@@ -180,9 +171,9 @@ pub fn check_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
             let must_be_seen = !put.fragile
                 && put.acknowledged()
                 && put.end < list.start
-                && put.is_met_by(list, list.end, n);
-            if must_be_seen && !checker.accounted_for(put.id, &[], list.end) {
-                found.push(format!(
+                && put.is_visible_to(list, list.end, n);
+            if must_be_seen && !checker.is_returned_or_superseded(put.id, &[], list.end) {
+                violations.push(format!(
                     "key {key}: listing {} (r={r}) lacks it, but put {} (w={}) was acknowledged \
                      before it began",
                     list.id, put.id, put.strict.0
@@ -190,19 +181,19 @@ pub fn check_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
             }
         }
     }
-    found
+    violations
 }
 
-/// Whether a put's value has expired at this time according to every clock, so that nothing may
-/// show it.
-fn has_ended(put: &Operation, at: u64) -> bool {
+/// Whether a put's value has expired at time `at` according to every clock, so that no read may
+/// return it.
+fn has_expired(put: &Operation, at: u64) -> bool {
     put.ends.is_some_and(|(_, hidden)| hidden < at)
 }
 
 /// A session's observations up to some operation.
 #[derive(Default)]
 struct Session {
-    /// The values that the session had put or been shown.
+    /// The values that the session has written or read.
     seen: BTreeSet<u64>,
     /// The values that the session had removed or seen replaced.
     removed: BTreeSet<u64>,
@@ -211,19 +202,21 @@ struct Session {
 struct KeyChecker<'a> {
     key: &'a str,
     n: usize,
-    /// The operations on this key and the bucket drops, in the order of their numbers.
+    /// The operations on this key and all bucket drops, ordered by id.
     operations: Vec<&'a Operation>,
     puts: BTreeMap<u64, &'a Operation>,
     /// For each value, the writes that may have removed it.
     superseders: BTreeMap<u64, Vec<&'a Operation>>,
-    /// All values that any get showed.
+    /// All values that any get returned.
     shown: BTreeSet<u64>,
 }
 
 impl<'a> KeyChecker<'a> {
     fn new(key: &'a str, n: usize, history: &'a [Operation]) -> Self {
-        let concerns = |op: &&Operation| op.key == key || op.kind == Kind::Drop;
-        let operations: Vec<&Operation> = history.iter().filter(concerns).collect();
+        let operations: Vec<&Operation> = history
+            .iter()
+            .filter(|op| op.key == key || op.kind == Kind::Drop)
+            .collect();
         let puts: BTreeMap<u64, &Operation> = operations
             .iter()
             .filter(|op| op.kind == Kind::Put)
@@ -237,19 +230,20 @@ impl<'a> KeyChecker<'a> {
                 Some(Condition::Absent) => Vec::new(),
                 Some(Condition::One(values)) => values.clone(),
                 Some(Condition::Present) | None if op.reads_first() => {
-                    let puts = puts.values().filter(|put| put.start < latest(op));
+                    let puts = puts
+                        .values()
+                        .filter(|put| put.start < latest_effect_time(op));
                     puts.map(|put| put.id).filter(|id| *id != op.id).collect()
                 }
                 None if op.kind == Kind::Drop => {
-                    // Suppose that a put's replicas need not overlap with the replicas that know of
-                    // the drop. Then replicas that do not know of the drop may have stored the put
-                    // in the old generation. It is lost with that generation, although it began
-                    // later. The same holds for a put that was never acknowledged, because it is on
-                    // even fewer replicas.
+                    // If a put's quorum need not overlap with the drop's, replicas unaware of the
+                    // drop may have stored it in the old generation. It is then lost with that
+                    // generation, although it began later. The same holds for an unacknowledged
+                    // put, which may be on even fewer replicas.
                     let may_miss_drop =
                         |put: &Operation| !put.acknowledged() || put.strict.0 + op.strict.0 <= n;
-                    let puts = puts.values();
-                    puts.filter(|put| put.start < latest(op) || may_miss_drop(put))
+                    puts.values()
+                        .filter(|put| put.start < latest_effect_time(op) || may_miss_drop(put))
                         .map(|put| put.id)
                         .collect()
                 }
@@ -261,10 +255,10 @@ impl<'a> KeyChecker<'a> {
                 superseders.entry(value).or_default().push(op);
             }
         }
-        let shown = operations
+        let returned = operations
             .iter()
             .filter_map(|op| match &op.kind {
-                Kind::Get(shown) => Some(shown),
+                Kind::Get(returned) => Some(returned),
                 _ => None,
             })
             .flatten()
@@ -276,19 +270,19 @@ impl<'a> KeyChecker<'a> {
             operations,
             puts,
             superseders,
-            shown,
+            shown: returned,
         }
     }
 
-    fn acknowledged_puts_survive(&self, at_rest: &[u64], found: &mut Vec<String>) {
+    fn check_acknowledged_puts_survive(&self, at_rest: &[u64], violations: &mut Vec<String>) {
         for put in self.puts.values().filter(|put| !put.fragile) {
             let known = match (put.acknowledged(), self.shown.contains(&put.id)) {
                 (true, _) => "acknowledged",
                 (_, true) => "shown",
                 _ => continue,
             };
-            if !self.accounted_for(put.id, at_rest, u64::MAX) {
-                found.push(format!(
+            if !self.is_returned_or_superseded(put.id, at_rest, u64::MAX) {
+                violations.push(format!(
                     "key {}: put {} was {known} and is lost: at rest there is {at_rest:?}, and \
                      nothing superseded it",
                     self.key, put.id
@@ -297,29 +291,29 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    fn removed_stays_removed(&self, at_rest: &[u64], found: &mut Vec<String>) {
+    fn check_no_resurrection(&self, at_rest: &[u64], violations: &mut Vec<String>) {
         for value in at_rest {
             let Some(put) = self.puts.get(value) else {
-                found.push(format!(
+                violations.push(format!(
                     "key {}: at rest there is value {value}, which nobody put there",
                     self.key
                 ));
                 continue;
             };
             if put.outcome == Outcome::Fail {
-                found.push(format!(
+                violations.push(format!(
                     "key {}: put {value} was rejected, but its value is there at rest",
                     self.key
                 ));
             }
-            if has_ended(put, u64::MAX) {
-                found.push(format!(
+            if has_expired(put, u64::MAX) {
+                violations.push(format!(
                     "key {}: value {value} is there at rest, but it has expired",
                     self.key
                 ));
             }
             for op in self.removers(put) {
-                found.push(format!(
+                violations.push(format!(
                     "key {}: value {value} is there at rest, though operation {} removed it",
                     self.key, op.id
                 ));
@@ -327,20 +321,20 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    /// The writes that certainly happened and removed a put's value. A write certainly happened if
-    /// it was acknowledged, or if its value was shown.
+    /// Returns the writes that are known to have removed a put's value. A write is known to have
+    /// taken effect if it was acknowledged, or if a get returned its value.
     fn removers(&self, put: &Operation) -> impl Iterator<Item = &'a Operation> {
         let happened =
             |op: &Operation| !op.fragile && (op.acknowledged() || self.shown.contains(&op.id));
         self.operations
             .iter()
             .copied()
-            .filter(move |op| happened(op) && self.surely_removes(op, put))
+            .filter(move |op| happened(op) && self.definitely_removes(op, put))
     }
 
-    /// Whether a write, if it happened, certainly removed a put's value. If its condition names
-    /// several values, it found one of them, but the oracle cannot know which.
-    fn surely_removes(&self, op: &Operation, put: &Operation) -> bool {
+    /// Whether `op`, if it took effect, definitely removed the value of `put`. If its condition
+    /// names several values, the oracle cannot know which one it found.
+    fn definitely_removes(&self, op: &Operation, put: &Operation) -> bool {
         if !op.kind.is_write() || op.id == put.id {
             return false;
         }
@@ -350,9 +344,9 @@ impl<'a> KeyChecker<'a> {
         }
         let saw = op.seen.as_ref().is_some_and(|s| s.contains(&put.id));
         let named = op.condition == Some(Condition::One(vec![put.id]));
-        // A drop removes values that its client has not seen. The exception is a put whose replicas
-        // need not overlap with the replicas that know of the drop. That put may belong to a
-        // generation that few nodes know of, and this drop may begin the same generation.
+        // A drop also removes values that its client has not seen, unless the put's quorum need not
+        // overlap with the drop's. Such a put may belong to a generation that few nodes know of,
+        // and this drop may start that same generation.
         let dropped = op.kind == Kind::Drop
             && put.acknowledged()
             && put.end < op.start
@@ -360,16 +354,16 @@ impl<'a> KeyChecker<'a> {
         saw || named || dropped || self.must_have_found(op, put)
     }
 
-    /// Whether the bucket was dropped between a put and a later write that removes what it finds.
-    /// The write may then have found nothing of the put, so it removed nothing. But a replica that
-    /// has not heard of the drop still shows the put's value.
+    /// Whether the bucket may have been dropped between `put` and a later read-then-remove write
+    /// `op`. That write may then have missed the put, while a replica unaware of the drop still
+    /// returns its value.
     fn may_be_of_another_generation(&self, op: &Operation, put: &Operation) -> bool {
         let saw = op.seen.as_ref().is_some_and(|s| s.contains(&put.id));
         let is_between = |drop: &&Operation| {
             drop.kind == Kind::Drop
                 && drop.may_have_written()
-                && drop.start < latest(op)
-                && latest(drop) > put.start
+                && drop.start < latest_effect_time(op)
+                && latest_effect_time(drop) > put.start
         };
         op.kind != Kind::Drop && !saw && self.operations.iter().any(is_between)
     }
@@ -380,11 +374,13 @@ impl<'a> KeyChecker<'a> {
             && !put.fragile
             && put.acknowledged()
             && put.end < op.start
-            && put.is_met_by(op, latest(op), self.n)
-            && put.ends.is_none_or(|(absent, _)| latest(op) < absent)
+            && put.is_visible_to(op, latest_effect_time(op), self.n)
+            && put
+                .ends
+                .is_none_or(|(absent, _)| latest_effect_time(op) < absent)
     }
 
-    fn conditions_were_kept(&self, found: &mut Vec<String>) {
+    fn check_conditions(&self, violations: &mut Vec<String>) {
         for op in &self.operations {
             let Some(condition) = &op.condition else {
                 continue;
@@ -401,11 +397,18 @@ impl<'a> KeyChecker<'a> {
                 _ => None,
             };
             for put in self.puts.values() {
-                let Some(named) = all_values.filter(|_| self.must_have_found(op, put)) else {
+                let Some(named) = all_values else {
                     continue;
                 };
-                if !self.leads_to(put.id, named, latest(op), Some(op.id)) {
-                    found.push(format!(
+                if self.must_have_found(op, put)
+                    && !self.is_returned_or_superseded_ignoring(
+                        put.id,
+                        named,
+                        latest_effect_time(op),
+                        Some(op.id),
+                    )
+                {
+                    violations.push(format!(
                         "key {}: by the condition of operation {} ({condition:?}), {named:?} is \
                          all there is, but put {} was acknowledged before it began",
                         self.key, op.id, put.id
@@ -416,11 +419,11 @@ impl<'a> KeyChecker<'a> {
                 Condition::Absent => op.condition_failed,
                 Condition::Present | Condition::One(_) => happened,
             };
-            let may_stand = |put: &&&Operation| {
-                put.may_have_written() && put.start < latest(op) && put.id != op.id
-            };
-            if needs_a_value && self.puts.values().filter(may_stand).count() == 0 {
-                found.push(format!(
+            let may_have_value = self.puts.values().any(|put| {
+                put.may_have_written() && put.start < latest_effect_time(op) && put.id != op.id
+            });
+            if needs_a_value && !may_have_value {
+                violations.push(format!(
                     "key {}: operation {} found a value where nobody had put any",
                     self.key, op.id
                 ));
@@ -428,25 +431,25 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    fn strict_gets_are_regular(&self, found: &mut Vec<String>) {
+    fn check_strict_gets_are_regular(&self, violations: &mut Vec<String>) {
         for get in self
             .operations
             .iter()
             .filter(|op| op.outcome == Outcome::Ok)
         {
-            let Kind::Get(shown) = &get.kind else {
+            let Kind::Get(returned) = &get.kind else {
                 continue;
             };
-            for value in shown {
+            for value in returned {
                 let known = self.puts.get(value);
                 if known.is_none_or(|put| put.start > get.end || put.outcome == Outcome::Fail) {
-                    found.push(format!(
+                    violations.push(format!(
                         "key {}: get {} showed value {value}, which was not written",
                         self.key, get.id
                     ));
                 }
-                if known.is_some_and(|put| has_ended(put, get.start)) {
-                    found.push(format!(
+                if known.is_some_and(|put| has_expired(put, get.start)) {
+                    violations.push(format!(
                         "key {}: get {} showed value {value}, which had expired before it began",
                         self.key, get.id
                     ));
@@ -456,9 +459,9 @@ impl<'a> KeyChecker<'a> {
                     removers.filter(move |op| !self.may_be_of_another_generation(op, put))
                 });
                 for op in removers {
-                    let overlaps = op.is_met_by(get, get.end, self.n);
+                    let overlaps = op.is_visible_to(get, get.end, self.n);
                     if overlaps && op.acknowledged() && op.end < get.start {
-                        found.push(format!(
+                        violations.push(format!(
                             "key {}: strict get {} (r={}) showed value {value}, but operation {} \
                              (w={}) had removed it before",
                             self.key, get.id, get.strict.1, op.id, op.strict.0
@@ -467,13 +470,13 @@ impl<'a> KeyChecker<'a> {
                 }
             }
             for put in self.puts.values() {
-                let overlaps = put.is_met_by(get, get.end, self.n) && !put.fragile;
+                let overlaps = put.is_visible_to(get, get.end, self.n) && !put.fragile;
                 if !overlaps || !put.acknowledged() || put.end >= get.start {
                     continue;
                 }
-                if !self.accounted_for(put.id, shown, get.end) {
-                    found.push(format!(
-                        "key {}: strict get {} (r={}) showed {shown:?}, but put {} (w={}) was \
+                if !self.is_returned_or_superseded(put.id, returned, get.end) {
+                    violations.push(format!(
+                        "key {}: strict get {} (r={}) showed {returned:?}, but put {} (w={}) was \
                          acknowledged before it began",
                         self.key, get.id, get.strict.1, put.id, put.strict.0
                     ));
@@ -482,31 +485,37 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    /// Compares what a page shows of this key with what it shows of other keys.
-    fn pages_show_whole_batches(&self, history: &[Operation], found: &mut Vec<String>) {
+    /// Checks that single-page listings observe batches atomically, by comparing this key's values
+    /// with those of the other keys.
+    fn check_batch_atomicity(&self, history: &[Operation], violations: &mut Vec<String>) {
         for get in &self.operations {
-            let (Kind::Get(shown), Some(page)) = (&get.kind, get.together) else {
+            let (Kind::Get(returned), Some(page)) = (&get.kind, get.together) else {
                 continue;
             };
-            let of_page = history.iter().filter(|op| op.together == Some(page));
-            let values = of_page.filter_map(|op| match &op.kind {
-                Kind::Get(values) => Some(values),
-                _ => None,
-            });
-            let values: BTreeSet<u64> = values.flatten().copied().collect();
+            let page_gets = history.iter().filter(|op| op.together == Some(page));
+            let values: BTreeSet<u64> = page_gets
+                .filter_map(|op| match &op.kind {
+                    Kind::Get(values) => Some(values),
+                    _ => None,
+                })
+                .flatten()
+                .copied()
+                .collect();
             let puts = history.iter().filter(|op| op.kind == Kind::Put);
-            let batches = puts.filter(|put| values.contains(&put.id));
-            let batches: BTreeSet<u64> = batches.filter_map(|put| put.together).collect();
+            let batches: BTreeSet<u64> = puts
+                .filter(|put| values.contains(&put.id))
+                .filter_map(|put| put.together)
+                .collect();
             for write in self.operations.iter().filter(|op| op.kind.is_write()) {
                 if !write.together.is_some_and(|batch| batches.contains(&batch)) {
                     continue;
                 }
                 let is_older = |value: &&u64| {
                     let put = self.puts.get(value);
-                    put.is_some_and(|put| self.surely_removes(write, put))
+                    put.is_some_and(|put| self.definitely_removes(write, put))
                 };
-                if let Some(older) = shown.iter().find(is_older) {
-                    found.push(format!(
+                if let Some(older) = returned.iter().find(is_older) {
+                    violations.push(format!(
                         "key {}: listing {page} shows {older}, which operation {} has replaced, \
                          and the value of another write of the same batch",
                         self.key, write.id
@@ -516,41 +525,44 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    fn sessions_hold(&self, found: &mut Vec<String>) {
+    fn check_session_guarantees(&self, violations: &mut Vec<String>) {
         let mut sessions: BTreeMap<(usize, usize), Session> = BTreeMap::new();
         for op in &self.operations {
-            let Some(number) = op.session.filter(|_| op.outcome == Outcome::Ok) else {
+            let (Some(number), Outcome::Ok) = (op.session, op.outcome) else {
                 continue;
             };
             let session = sessions.entry((op.process, number)).or_default();
-            if let Kind::Get(shown) = &op.kind {
+            if let Kind::Get(returned) = &op.kind {
                 for value in &session.seen {
                     let may_be_lost = |put: &&Operation| {
                         put.fragile || put.copy_lost.is_some_and(|lost| lost <= op.end)
                     };
                     let is_excused = self.puts.get(value).is_some_and(may_be_lost);
-                    if !is_excused && !self.accounted_for(*value, shown, op.end) {
-                        found.push(format!(
-                            "key {}: get {} showed {shown:?}, but its session had seen \
+                    if !is_excused && !self.is_returned_or_superseded(*value, returned, op.end) {
+                        violations.push(format!(
+                            "key {}: get {} showed {returned:?}, but its session had seen \
                              {value} before",
                             self.key, op.id
                         ));
                     }
                 }
-                // A value that had expired may be shown again, because a client has extended it.
+                // An expired value may reappear if a client has extended its TTL.
                 let may_return =
                     |value: &u64| self.puts.get(value).is_some_and(|p| p.ends.is_some());
                 let removed = |value: &&u64| session.removed.contains(value) && !may_return(value);
-                for value in shown.iter().filter(removed) {
-                    found.push(format!(
+                for value in returned.iter().filter(removed) {
+                    violations.push(format!(
                         "key {}: get {} showed {value}, but its session had seen it removed before",
                         self.key, op.id
                     ));
                 }
-                let gone = session.seen.iter().filter(|value| !shown.contains(value));
+                let gone = session
+                    .seen
+                    .iter()
+                    .filter(|value| !returned.contains(value));
                 session.removed.extend(gone);
-                session.seen.extend(shown);
-                for put in shown.iter().filter_map(|value| self.puts.get(value)) {
+                session.seen.extend(returned);
+                for put in returned.iter().filter_map(|value| self.puts.get(value)) {
                     session.removed.extend(put.seen.iter().flatten());
                 }
             } else {
@@ -562,18 +574,24 @@ impl<'a> KeyChecker<'a> {
         }
     }
 
-    /// Whether `value` is among the shown values, or was superseded by a delete or by puts that
-    /// lead to a shown value. All of these operations must have begun before `until`.
-    fn accounted_for(&self, value: u64, shown: &[u64], until: u64) -> bool {
-        self.leads_to(value, shown, until, None)
+    /// Whether `value` is in `returned`, or was superseded by a delete or by a chain of puts that
+    /// ends in `returned`. All these operations must have begun before `until`.
+    fn is_returned_or_superseded(&self, value: u64, returned: &[u64], until: u64) -> bool {
+        self.is_returned_or_superseded_ignoring(value, returned, until, None)
     }
 
-    /// Like [`KeyChecker::accounted_for`], but ignores the operation `ignored`.
-    fn leads_to(&self, value: u64, shown: &[u64], until: u64, ignored: Option<u64>) -> bool {
+    /// Like [`KeyChecker::is_returned_or_superseded`], but ignores the operation `ignored`.
+    fn is_returned_or_superseded_ignoring(
+        &self,
+        value: u64,
+        returned: &[u64],
+        until: u64,
+        ignored: Option<u64>,
+    ) -> bool {
         let mut open = vec![value];
         let mut visited: BTreeSet<u64> = ignored.into_iter().collect();
         while let Some(value) = open.pop() {
-            if shown.contains(&value) {
+            if returned.contains(&value) {
                 return true;
             }
             if !visited.insert(value) {
@@ -587,8 +605,7 @@ impl<'a> KeyChecker<'a> {
                 if op.start > until || Some(op.id) == ignored {
                     continue;
                 }
-                // If this write may have been lost with a disk, the values that it replaced may be
-                // lost too.
+                // If this write may have been lost with a disk, so may the values that it replaced.
                 if op.fragile || matches!(op.kind, Kind::Delete | Kind::Drop) {
                     return true;
                 }
@@ -598,16 +615,21 @@ impl<'a> KeyChecker<'a> {
         false
     }
 
-    fn siblings_are_concurrent(&self, whose: &str, shown: &[u64], found: &mut Vec<String>) {
-        for value in shown {
+    fn check_siblings_are_concurrent(
+        &self,
+        reader: &str,
+        returned: &[u64],
+        violations: &mut Vec<String>,
+    ) {
+        for value in returned {
             let Some(put) = self.puts.get(value) else {
                 continue;
             };
-            for older in shown {
+            for older in returned {
                 let other = self.puts.get(older);
-                if other.is_some_and(|older| self.surely_removes(put, older)) {
-                    found.push(format!(
-                        "key {}: {whose} showed {older} beside {value}, whose writer had \
+                if other.is_some_and(|older| self.definitely_removes(put, older)) {
+                    violations.push(format!(
+                        "key {}: {reader} showed {older} beside {value}, whose writer had \
                          seen {older}",
                         self.key
                     ));

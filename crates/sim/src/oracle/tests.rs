@@ -28,7 +28,7 @@ fn op(id: u64, kind: Kind, seen: Option<&[u64]>, times: Range<u64>) -> Operation
     }
 }
 
-fn on(condition: Condition, mut op: Operation) -> Operation {
+fn with_condition(condition: Condition, mut op: Operation) -> Operation {
     op.condition = Some(condition);
     op
 }
@@ -39,59 +39,79 @@ fn rejected(mut op: Operation) -> Operation {
     op
 }
 
-fn unknown(mut op: Operation) -> Operation {
+fn with_unknown_outcome(mut op: Operation) -> Operation {
     op.outcome = Outcome::Unknown;
     op
 }
 
-fn found(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
+fn violations_of(history: &[Operation], at_rest: &[u64]) -> Vec<String> {
     check_key("k", 3, history, at_rest)
 }
 
 #[test]
-fn a_lost_put_is_found() {
+fn a_lost_put_is_detected() {
     let history = [op(0, Kind::Put, None, 0..1)];
-    assert_eq!(found(&history, &[0]), Vec::<String>::new());
-    assert!(found(&history, &[])[0].contains("is lost"));
+    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
+    assert!(violations_of(&history, &[])[0].contains("is lost"));
 }
 
 #[test]
 fn a_put_may_be_replaced_by_one_with_an_unknown_outcome() {
-    let second = unknown(op(1, Kind::Put, Some(&[0]), 2..3));
+    let second = with_unknown_outcome(op(1, Kind::Put, Some(&[0]), 2..3));
     let history = [op(0, Kind::Put, None, 0..1), second];
-    assert_eq!(found(&history, &[1]), Vec::<String>::new());
-    assert_eq!(found(&history, &[0]), Vec::<String>::new());
-    assert!(found(&history, &[])[0].contains("put 0 was acknowledged and is lost"));
-    assert!(found(&history, &[0, 1])[0].contains("beside"));
+    assert_eq!(violations_of(&history, &[1]), Vec::<String>::new());
+    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
+    assert!(violations_of(&history, &[])[0].contains("put 0 was acknowledged and is lost"));
+    assert!(violations_of(&history, &[0, 1])[0].contains("beside"));
 }
 
 #[test]
 fn an_expired_value_must_disappear_within_the_clock_skew() {
-    let ending = || Operation {
+    let expiring_put = || Operation {
         ends: Some((10, 20)),
         ..op(0, Kind::Put, None, 0..1)
     };
     let get = |values: &[u64], times| op(9, Kind::Get(values.to_vec()), None, times);
-    let rest = |history: &[Operation]| found(history, &[]);
-    assert_eq!(rest(&[ending()]), Vec::<String>::new());
-    assert!(found(&[ending()], &[0])[0].contains("has expired"));
-    assert!(rest(&[ending(), get(&[], 8..9)])[0].contains("acknowledged before"));
-    assert_eq!(rest(&[ending(), get(&[], 8..10)]), Vec::<String>::new());
-    assert_eq!(rest(&[ending(), get(&[0], 20..21)]), Vec::<String>::new());
-    assert!(rest(&[ending(), get(&[0], 21..22)])[0].contains("expired before it began"));
+    let check_with_no_values = |history: &[Operation]| violations_of(history, &[]);
+    assert_eq!(
+        check_with_no_values(&[expiring_put()]),
+        Vec::<String>::new()
+    );
+    assert!(violations_of(&[expiring_put()], &[0])[0].contains("has expired"));
+    assert!(
+        check_with_no_values(&[expiring_put(), get(&[], 8..9)])[0].contains("acknowledged before")
+    );
+    assert_eq!(
+        check_with_no_values(&[expiring_put(), get(&[], 8..10)]),
+        Vec::<String>::new()
+    );
+    assert_eq!(
+        check_with_no_values(&[expiring_put(), get(&[0], 20..21)]),
+        Vec::<String>::new()
+    );
+    assert!(
+        check_with_no_values(&[expiring_put(), get(&[0], 21..22)])[0]
+            .contains("expired before it began")
+    );
     // Values overwritten by the expired value do not reappear.
     let over = Operation {
         seen: Some(vec![1]),
-        ..ending()
+        ..expiring_put()
     };
     let first = || op(1, Kind::Put, None, 0..0);
-    assert_eq!(rest(&[over.clone(), first()]), Vec::<String>::new());
-    assert!(!found(&[over, first()], &[1]).is_empty());
+    assert_eq!(
+        check_with_no_values(&[over.clone(), first()]),
+        Vec::<String>::new()
+    );
+    assert!(!violations_of(&[over, first()], &[1]).is_empty());
     // A conditional put may find the key absent, and need not have removed the expired value.
-    let create = || on(Condition::Absent, op(2, Kind::Put, None, 11..12));
-    assert_eq!(found(&[ending(), create()], &[2]), Vec::<String>::new());
-    let early = on(Condition::Absent, op(2, Kind::Put, None, 8..9));
-    assert!(found(&[ending(), early], &[2])[0].contains("is all there is"));
+    let create = || with_condition(Condition::Absent, op(2, Kind::Put, None, 11..12));
+    assert_eq!(
+        violations_of(&[expiring_put(), create()], &[2]),
+        Vec::<String>::new()
+    );
+    let early = with_condition(Condition::Absent, op(2, Kind::Put, None, 8..9));
+    assert!(violations_of(&[expiring_put(), early], &[2])[0].contains("is all there is"));
 }
 
 #[test]
@@ -103,43 +123,46 @@ fn a_listing_must_show_exactly_the_acknowledged_keys() {
         list.strict.1 = r;
         list
     };
-    let found = |history: &[Operation]| check_listings("k", 3, history);
+    let violations = |history: &[Operation]| check_listings("k", 3, history);
     let put = || op(0, Kind::Put, None, 0..1);
-    assert_eq!(found(&[put(), listing(&["k"], 2)]), Vec::<String>::new());
-    assert!(found(&[put(), listing(&[], 2)])[0].contains("lacks it"));
-    assert_eq!(found(&[put(), listing(&[], 1)]), Vec::<String>::new());
-    assert!(found(&[listing(&["k"], 1)])[0].contains("nothing was there"));
+    assert_eq!(
+        violations(&[put(), listing(&["k"], 2)]),
+        Vec::<String>::new()
+    );
+    assert!(violations(&[put(), listing(&[], 2)])[0].contains("lacks it"));
+    assert_eq!(violations(&[put(), listing(&[], 1)]), Vec::<String>::new());
+    assert!(violations(&[listing(&["k"], 1)])[0].contains("nothing was there"));
     let late = op(0, Kind::Put, None, 8..9);
-    assert!(found(&[late, listing(&["k"], 1)])[0].contains("nothing was there"));
+    assert!(violations(&[late, listing(&["k"], 1)])[0].contains("nothing was there"));
 
-    // Either the value or its replacement is there, so the key must be listed.
-    let next = unknown(op(1, Kind::Put, Some(&[0]), 2..3));
-    assert!(found(&[put(), next, listing(&[], 2)])[0].contains("lacks it"));
+    // Either the value or its replacement is live, so the key must be listed.
+    let next = with_unknown_outcome(op(1, Kind::Put, Some(&[0]), 2..3));
+    assert!(violations(&[put(), next, listing(&[], 2)])[0].contains("lacks it"));
     let delete = || op(2, Kind::Delete, Some(&[0]), 4..5);
     assert_eq!(
-        found(&[put(), delete(), listing(&[], 2)]),
+        violations(&[put(), delete(), listing(&[], 2)]),
         Vec::<String>::new()
     );
-    assert!(found(&[put(), delete(), listing(&["k"], 2)])[0].contains("nothing was there"));
+    assert!(violations(&[put(), delete(), listing(&["k"], 2)])[0].contains("nothing was there"));
     assert_eq!(
-        found(&[put(), delete(), listing(&["k"], 1)]),
+        violations(&[put(), delete(), listing(&["k"], 1)]),
         Vec::<String>::new()
     );
-    assert!(found(&[listing(&["x", "k"], 1)])[0].contains("out of order"));
+    assert!(violations(&[listing(&["x", "k"], 1)])[0].contains("out of order"));
 }
 
 #[test]
 fn a_value_that_a_get_has_returned_must_not_be_lost() {
-    let history = |shown: &[u64]| {
+    let history = |returned: &[u64]| {
         [
             op(0, Kind::Put, None, 0..1),
-            unknown(op(1, Kind::Put, Some(&[0]), 2..3)),
-            op(2, Kind::Get(shown.to_vec()), None, 4..5),
+            with_unknown_outcome(op(1, Kind::Put, Some(&[0]), 2..3)),
+            op(2, Kind::Get(returned.to_vec()), None, 4..5),
             op(3, Kind::Delete, Some(&[1]), 6..7),
         ]
     };
-    assert_eq!(found(&history(&[1]), &[]), Vec::<String>::new());
-    assert!(found(&history(&[1]), &[0])[0].contains("operation 1 removed it"));
+    assert_eq!(violations_of(&history(&[1]), &[]), Vec::<String>::new());
+    assert!(violations_of(&history(&[1]), &[0])[0].contains("operation 1 removed it"));
 }
 
 #[test]
@@ -148,20 +171,20 @@ fn a_removed_value_must_not_come_back() {
         op(0, Kind::Put, None, 0..1),
         op(1, Kind::Delete, Some(&[0]), 2..3),
     ];
-    assert_eq!(found(&history, &[]), Vec::<String>::new());
-    assert!(found(&history, &[0])[0].contains("removed it"));
+    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
+    assert!(violations_of(&history, &[0])[0].contains("removed it"));
 }
 
 #[test]
 fn a_strict_get_must_show_acknowledged_values() {
-    let history = |shown: &[u64], r| {
-        let mut get = op(1, Kind::Get(shown.to_vec()), None, 2..3);
+    let history = |returned: &[u64], r| {
+        let mut get = op(1, Kind::Get(returned.to_vec()), None, 2..3);
         get.strict.1 = r;
         [op(0, Kind::Put, None, 0..1), get]
     };
-    assert_eq!(found(&history(&[0], 2), &[0]), Vec::<String>::new());
-    assert!(found(&history(&[], 2), &[0])[0].contains("strict get 1"));
-    assert_eq!(found(&history(&[], 1), &[0]), Vec::<String>::new());
+    assert_eq!(violations_of(&history(&[0], 2), &[0]), Vec::<String>::new());
+    assert!(violations_of(&history(&[], 2), &[0])[0].contains("strict get 1"));
+    assert_eq!(violations_of(&history(&[], 1), &[0]), Vec::<String>::new());
 }
 
 #[test]
@@ -175,82 +198,93 @@ fn a_strict_get_must_not_show_removed_values() {
             get,
         ]
     };
-    assert!(found(&history(2), &[])[0].contains("had removed it before"));
-    assert_eq!(found(&history(1), &[]), Vec::<String>::new());
+    assert!(violations_of(&history(2), &[])[0].contains("had removed it before"));
+    assert_eq!(violations_of(&history(1), &[]), Vec::<String>::new());
 }
 
 #[test]
 fn a_drop_removes_earlier_values_and_no_later_ones() {
     let mut drop = op(1, Kind::Drop, None, 2..3);
     drop.key = String::new();
-    let get = |shown: &[u64], r| {
-        let mut get = op(3, Kind::Get(shown.to_vec()), None, 6..7);
+    let get = |returned: &[u64], r| {
+        let mut get = op(3, Kind::Get(returned.to_vec()), None, 6..7);
         get.strict.1 = r;
         get
     };
     let put = |id, times| op(id, Kind::Put, None, times);
-    let history = |shown: &[u64], r| [put(0, 0..1), drop.clone(), put(2, 4..5), get(shown, r)];
-    assert_eq!(found(&history(&[2], 2), &[2]), Vec::<String>::new());
-    assert!(found(&history(&[2], 2), &[0, 2])[0].contains("operation 1 removed it"));
-    assert!(found(&history(&[2], 2), &[])[0].contains("put 2 was acknowledged and is lost"));
-    assert!(found(&history(&[0, 2], 2), &[2])[0].contains("had removed it before"));
-    // One replica may not have heard of the drop.
-    assert_eq!(found(&history(&[0, 2], 1), &[2]), Vec::<String>::new());
-    // Such a replica has not heard either of a delete that finds nothing in the next
-    // generation, regardless of the quorum of the delete.
+    let history =
+        |returned: &[u64], r| [put(0, 0..1), drop.clone(), put(2, 4..5), get(returned, r)];
+    assert_eq!(violations_of(&history(&[2], 2), &[2]), Vec::<String>::new());
+    assert!(violations_of(&history(&[2], 2), &[0, 2])[0].contains("operation 1 removed it"));
+    assert!(
+        violations_of(&history(&[2], 2), &[])[0].contains("put 2 was acknowledged and is lost")
+    );
+    assert!(violations_of(&history(&[0, 2], 2), &[2])[0].contains("had removed it before"));
+    // One replica may be unaware of the drop.
+    assert_eq!(
+        violations_of(&history(&[0, 2], 1), &[2]),
+        Vec::<String>::new()
+    );
+    // Such a replica also misses a delete that finds nothing in the next generation, regardless of
+    // the delete's quorum.
     let mut delete = op(2, Kind::Delete, None, 4..5);
     delete.strict = (3, 2);
     let history = [put(0, 0..1), drop.clone(), delete, get(&[0], 1)];
-    assert_eq!(found(&history, &[]), Vec::<String>::new());
+    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
     let [first, _, delete, get] = history;
-    assert!(found(&[first, delete, get], &[])[0].contains("had removed it before"));
-    // If most nodes that knew of the drop are permanently lost, it takes effect again until the
-    // others have heard of it.
+    assert!(violations_of(&[first, delete, get], &[])[0].contains("had removed it before"));
+    // If most nodes that knew of the drop are permanently lost, it can take effect again until the
+    // survivors learn of it.
     let mut fragile = drop.clone();
     fragile.fragile = true;
-    assert_eq!(found(&[fragile, put(2, 4..5)], &[]), Vec::<String>::new());
+    assert_eq!(
+        violations_of(&[fragile, put(2, 4..5)], &[]),
+        Vec::<String>::new()
+    );
     // A put that overlaps in time with the drop may have come before or after it.
     let history = [put(0, 0..3), drop.clone()];
-    assert_eq!(found(&history, &[0]), Vec::<String>::new());
-    assert_eq!(found(&history, &[]), Vec::<String>::new());
+    assert_eq!(violations_of(&history, &[0]), Vec::<String>::new());
+    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
 }
 
 #[test]
-fn a_delete_without_context_removes_all_that_its_quorum_had() {
+fn a_delete_without_context_removes_every_value_in_its_read_quorum() {
     let delete = op(1, Kind::Delete, None, 2..3);
     let history = [op(0, Kind::Put, None, 0..1), delete];
-    assert_eq!(found(&history, &[]), Vec::<String>::new());
-    assert!(found(&history, &[0])[0].contains("removed it"));
+    assert_eq!(violations_of(&history, &[]), Vec::<String>::new());
+    assert!(violations_of(&history, &[0])[0].contains("removed it"));
 }
 
 #[test]
 fn an_if_absent_put_must_fail_if_the_key_has_a_value() {
-    let create = |times| on(Condition::Absent, op(1, Kind::Put, None, times));
+    let create = |times| with_condition(Condition::Absent, op(1, Kind::Put, None, times));
     let first = || op(0, Kind::Put, None, 0..1);
-    // Two puts at the same time may both find nothing.
+    // Two concurrent puts may both find the key absent.
     assert_eq!(
-        found(&[first(), create(0..3)], &[0, 1]),
+        violations_of(&[first(), create(0..3)], &[0, 1]),
         Vec::<String>::new()
     );
-    assert!(found(&[first(), create(2..3)], &[1])[0].contains("is lost"));
-    let both = found(&[first(), create(2..3)], &[0, 1]);
+    assert!(violations_of(&[first(), create(2..3)], &[1])[0].contains("is lost"));
+    let both = violations_of(&[first(), create(2..3)], &[0, 1]);
     assert!(
         both.iter().any(|v| v.contains("is all there is")),
         "{both:?}"
     );
-    // If the value was removed before, it may be gone. It must then not be seen beside the new
-    // one.
-    let removed = || unknown(op(2, Kind::Delete, Some(&[0]), 1..2));
+    // The value may be gone if it was deleted earlier, but must not then appear beside the new one.
+    let removed = || with_unknown_outcome(op(2, Kind::Delete, Some(&[0]), 1..2));
     let history = [first(), create(4..5), removed()];
-    assert_eq!(found(&history, &[1]), Vec::<String>::new());
-    assert!(found(&history, &[0, 1])[0].contains("removed it"));
-    // A later put that knows only the new value is no excuse for the loss of the first.
+    assert_eq!(violations_of(&history, &[1]), Vec::<String>::new());
+    assert!(violations_of(&history, &[0, 1])[0].contains("removed it"));
+    // A later put that has seen only the new value does not explain the loss of the first.
     let later = op(2, Kind::Put, Some(&[1]), 6..7);
-    assert!(!found(&[first(), create(2..3), later], &[2]).is_empty());
+    assert!(!violations_of(&[first(), create(2..3), later], &[2]).is_empty());
     // A read quorum that need not overlap with the put's replicas proves nothing.
     let mut alone = create(2..3);
     alone.strict = (2, 1);
-    assert_eq!(found(&[first(), alone], &[0, 1]), Vec::<String>::new());
+    assert_eq!(
+        violations_of(&[first(), alone], &[0, 1]),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -259,74 +293,86 @@ fn a_condition_on_one_value_permits_only_its_removal() {
         [
             op(0, Kind::Put, None, 0..1),
             op(1, Kind::Put, None, 0..1),
-            on(Condition::One(named.to_vec()), op(2, Kind::Put, None, 0..3)),
+            with_condition(Condition::One(named.to_vec()), op(2, Kind::Put, None, 0..3)),
         ]
     };
-    assert_eq!(found(&history(&[0]), &[1, 2]), Vec::<String>::new());
-    assert!(found(&history(&[0]), &[2])[0].contains("put 1 was acknowledged and is lost"));
-    assert!(found(&history(&[0]), &[0, 1, 2])[0].contains("removed it"));
+    assert_eq!(violations_of(&history(&[0]), &[1, 2]), Vec::<String>::new());
+    assert!(violations_of(&history(&[0]), &[2])[0].contains("put 1 was acknowledged and is lost"));
+    assert!(violations_of(&history(&[0]), &[0, 1, 2])[0].contains("removed it"));
     // If the condition names both values, the put may have found either.
-    assert_eq!(found(&history(&[0, 1]), &[0, 2]), Vec::<String>::new());
-    assert_eq!(found(&history(&[0, 1]), &[1, 2]), Vec::<String>::new());
+    assert_eq!(
+        violations_of(&history(&[0, 1]), &[0, 2]),
+        Vec::<String>::new()
+    );
+    assert_eq!(
+        violations_of(&history(&[0, 1]), &[1, 2]),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
-fn an_if_present_put_removes_all_that_it_found() {
-    let replace = |times| on(Condition::Present, op(1, Kind::Put, None, times));
+fn an_if_present_put_removes_the_values_it_found() {
+    let replace = |times| with_condition(Condition::Present, op(1, Kind::Put, None, times));
     let first = || op(0, Kind::Put, None, 0..1);
-    assert_eq!(found(&[first(), replace(2..3)], &[1]), Vec::<String>::new());
-    assert!(!found(&[first(), replace(2..3)], &[0, 1]).is_empty());
     assert_eq!(
-        found(&[first(), replace(0..3)], &[0, 1]),
+        violations_of(&[first(), replace(2..3)], &[1]),
         Vec::<String>::new()
     );
-    assert!(found(&[replace(0..3)], &[1])[0].contains("nobody had put any"));
+    assert!(!violations_of(&[first(), replace(2..3)], &[0, 1]).is_empty());
+    assert_eq!(
+        violations_of(&[first(), replace(0..3)], &[0, 1]),
+        Vec::<String>::new()
+    );
+    assert!(violations_of(&[replace(0..3)], &[1])[0].contains("nobody had put any"));
     // A write of unknown outcome may take effect after its client has given up.
-    let late = [op(0, Kind::Put, None, 4..5), unknown(replace(2..3))];
-    assert_eq!(found(&late, &[1]), Vec::<String>::new());
+    let late = [
+        op(0, Kind::Put, None, 4..5),
+        with_unknown_outcome(replace(2..3)),
+    ];
+    assert_eq!(violations_of(&late, &[1]), Vec::<String>::new());
 }
 
 #[test]
 fn a_failed_condition_must_really_be_false() {
-    let put = |id, condition| rejected(on(condition, op(id, Kind::Put, None, 2..3)));
+    let put = |id, condition| rejected(with_condition(condition, op(id, Kind::Put, None, 2..3)));
     let first = || op(0, Kind::Put, None, 0..1);
-    let absent = found(&[first(), put(1, Condition::Present)], &[0]);
+    let absent = violations_of(&[first(), put(1, Condition::Present)], &[0]);
     assert!(absent[0].contains("[] is all there is"), "{absent:?}");
-    assert!(found(&[put(1, Condition::Absent)], &[])[0].contains("nobody had put any"));
+    assert!(violations_of(&[put(1, Condition::Absent)], &[])[0].contains("nobody had put any"));
     assert_eq!(
-        found(&[first(), put(1, Condition::Absent)], &[0]),
+        violations_of(&[first(), put(1, Condition::Absent)], &[0]),
         Vec::<String>::new()
     );
     assert_eq!(
-        found(&[put(1, Condition::Present)], &[]),
+        violations_of(&[put(1, Condition::Present)], &[]),
         Vec::<String>::new()
     );
 }
 
 #[test]
-fn a_page_shows_all_of_a_batch_or_nothing() {
-    let on = |key: &str, op: Operation| Operation {
+fn a_listing_page_observes_batches_atomically() {
+    let on_key = |key: &str, op: Operation| Operation {
         key: key.into(),
         ..op
     };
-    let of_batch = |id: u64, seen: &[u64]| Operation {
+    let batch_put = |id: u64, seen: &[u64]| Operation {
         together: Some(3),
         ..op(id, Kind::Put, Some(seen), 20..30)
     };
-    let of_page = |value: u64| Operation {
+    let page_get = |value: u64| Operation {
         together: Some(5),
         ..op(5, Kind::Get(vec![value]), None, 25..35)
     };
     for (shown, is_whole) in [((1, 2), true), ((3, 4), true), ((1, 4), false)] {
         let history = [
-            on("a", op(1, Kind::Put, None, 0..10)),
-            on("b", op(2, Kind::Put, None, 0..10)),
-            on("a", of_batch(3, &[1])),
-            on("b", of_batch(4, &[2])),
-            on("a", of_page(shown.0)),
-            on("b", of_page(shown.1)),
+            on_key("a", op(1, Kind::Put, None, 0..10)),
+            on_key("b", op(2, Kind::Put, None, 0..10)),
+            on_key("a", batch_put(3, &[1])),
+            on_key("b", batch_put(4, &[2])),
+            on_key("a", page_get(shown.0)),
+            on_key("b", page_get(shown.1)),
         ];
-        let found = check_listings("a", 3, &history);
-        assert_eq!(found.is_empty(), is_whole, "{shown:?}: {found:?}");
+        let violations = check_listings("a", 3, &history);
+        assert_eq!(violations.is_empty(), is_whole, "{shown:?}: {violations:?}");
     }
 }

@@ -8,8 +8,8 @@ pub use self::mutant::Mutant;
 use crate::focus::TargetScenario;
 
 /// Which faults may happen in a seed, and how much work clients do. Each seed draws its own subset
-/// of the faults (swarm testing: Groce et al., 2012). The reason is that a run with every fault at
-/// once hides failures that a run with a single fault shows.
+/// of the faults (swarm testing: Groce et al., 2012), because enabling every fault at once masks
+/// failures that a single fault reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// The name by which the profile is selected.
@@ -20,45 +20,47 @@ pub struct Profile {
     pub losses: bool,
     /// Whether operators change the layout.
     pub changes: bool,
-    /// Whether these changes also alter the replication of keyspaces. With one region, they do
-    /// so only in some seeds.
+    /// Whether layout changes also alter keyspace replication. With a single region, only some
+    /// seeds do.
     pub alterations: bool,
-    /// Whether the only clients contend for keys from all regions, and must never fail.
+    /// Whether the only workload contends for keys from all regions, and must never fail.
     pub home_moves: bool,
-    /// Whether operators update the nodes to a version with a new level, and back.
+    /// Whether operators upgrade nodes to a version with a new feature level, and downgrade them.
     pub updates: bool,
-    /// Whether operators restart one node after the other.
+    /// Whether operators perform rolling restarts.
     pub restarts: bool,
     /// Whether a region retires and returns, while buckets are created in it.
     pub retirements: bool,
-    /// Whether nodes pause for less than half a second. They stay healthy, so the clients of
-    /// registers use `local_quorum`, and expect regular reads in each region.
+    /// Whether nodes pause for less than half a second. They still count as healthy, so register
+    /// clients use `local_quorum` and expect regular reads in each region.
     pub pauses: bool,
-    /// Whether work has a cost, and a client overloads the cluster.
+    /// Whether CPU, disk and link capacity are limited, and a client overloads the cluster.
     pub overload: bool,
-    /// Whether the only clients are those of linearizable buckets. Each seed then draws its own
-    /// regions, copies and nodes, and whether the layout changes.
+    /// Whether all clients use linearizable buckets. Each seed then draws its own regions,
+    /// replication factor and nodes, and whether the layout changes.
     pub linearizable: bool,
-    /// Whether an operator cuts one link or crashes a minority, and these clients must continue.
+    /// Whether one link is cut or a minority crashes, while linearizable clients must make
+    /// progress.
     pub cuts: bool,
-    /// Whether an operator moves all replicas of these clients, and then declares the owner dead.
+    /// Whether an operator moves all linearizable replicas, and then declares the owner dead.
     pub moves: bool,
     /// Whether one replica is degraded, and conditional puts must succeed within ten seconds.
     pub degraded: bool,
-    /// Whether an operator takes the cluster through its life. Only enrolled nodes run, and each
-    /// node starts from layout 1.
+    /// Whether an operator grows, shrinks and repairs the cluster. Only enrolled nodes run, and
+    /// each starts from layout 1.
     pub lifecycle: bool,
-    /// Whether clients compete for a lock meanwhile.
+    /// Whether clients compete for a lock during a `lifecycle` run.
     pub lifecycle_locks: bool,
-    /// Whether each seed draws its cluster from other profiles, and lifts their exclusions.
+    /// Whether each seed takes its cluster from another profile, and combines features that those
+    /// profiles keep apart.
     pub mixed: bool,
-    /// Whether the only clients are those of large collections.
+    /// Whether the only workload is that of large collections.
     pub collections: bool,
-    /// Whether the only clients are those of a few busy counters.
+    /// Whether the only workload updates a few hot counters.
     pub counters: bool,
-    /// Whether the clients of registers often drop their bucket, and use strict quorums.
+    /// Whether register clients often drop their bucket, and use strict quorums.
     pub drops: bool,
-    /// Whether nodes have the limits of production, instead of tight ones.
+    /// Whether nodes use the production limits instead of tight ones.
     pub default_limits: bool,
     /// The number of regions.
     pub regions: usize,
@@ -135,7 +137,7 @@ impl Profile {
         operations: (100, 200),
         ..Profile::SHORT
     };
-    /// The same, while operators change the layout.
+    /// Like [`Profile::COLLECTIONS`], with layout changes.
     pub const COLLECTIONS_CHANGES: Profile = Profile {
         name: "collections-changes",
         changes: true,
@@ -151,8 +153,8 @@ impl Profile {
         operations: (80, 160),
         ..Profile::SHORT
     };
-    /// All faults, and operators often change the layout: nodes join, leave, replace others, and
-    /// get other weights. In some seeds, operators also raise and lower `n`.
+    /// All faults, with frequent layout changes: joins, leaves, replacements and weight changes. In
+    /// some seeds, operators also raise and lower `n`.
     pub const CHANGES: Profile = Profile {
         name: "changes",
         changes: true,
@@ -171,8 +173,8 @@ impl Profile {
         operations: (60, 140),
         ..Profile::CHANGES
     };
-    /// The same alterations without faults, and with the same nodes. Conditional writes from all
-    /// regions must have one winner, and no request may fail.
+    /// Like [`Profile::ALTERATIONS`], without faults or membership changes. Conditional writes from
+    /// all regions must have one winner, and no request may fail.
     pub const HOME_MOVES: Profile = Profile {
         name: "home-moves",
         faults: false,
@@ -180,22 +182,21 @@ impl Profile {
         spares: 0,
         ..Profile::ALTERATIONS
     };
-    /// Changes of the layout without faults. There is only latency.
+    /// Layout changes with latency, but no faults.
     pub const MOVES: Profile = Profile {
         name: "moves",
         faults: false,
         ..Profile::CHANGES.without_alterations()
     };
-    /// Like [`Profile::MOVES`], and operators restart one node after the other. So the first
-    /// replica of a key changes often. Every seed has Redis clients, whose commands must stay
-    /// exact.
+    /// Like [`Profile::MOVES`], with rolling restarts, so a key's first replica changes often.
+    /// Every seed has Redis clients, whose results must remain exact.
     pub const RESTARTS: Profile = Profile {
         name: "restarts",
         restarts: true,
         ..Profile::MOVES
     };
-    /// Like [`Profile::CHANGES`], and operators also update the nodes to a version with a new
-    /// level, and back. At the end, they raise the feature level of the cluster.
+    /// Like [`Profile::CHANGES`], with rolling upgrades and downgrades. At the end, operators raise
+    /// the cluster's feature level.
     pub const UPDATES: Profile = Profile {
         name: "updates",
         updates: true,
@@ -216,8 +217,8 @@ impl Profile {
         partitions: 64,
         ..Profile::CHANGES.without_alterations()
     };
-    /// All faults, in two regions that are far from each other. Sometimes one region is cut off
-    /// from the other. Some buckets are restricted to one region.
+    /// All faults, in two distant regions that are sometimes partitioned. Some buckets are
+    /// restricted to one region.
     pub const REGIONS: Profile = Profile {
         name: "regions",
         regions: 2,
@@ -233,14 +234,14 @@ impl Profile {
         retirements: true,
         ..Profile::REGIONS
     };
-    /// No faults, only latency. If a seed fails here, the failure has nothing to do with faults.
+    /// No faults, only latency. A failure here is independent of fault handling.
     pub const CALM: Profile = Profile {
         name: "calm",
         faults: false,
         ..Profile::SHORT
     };
-    /// Two healthy regions, each with more nodes than copies. Nodes often pause for less than half
-    /// a second. Each region must keep all promises of a healthy cluster.
+    /// Two healthy regions, each with more nodes than replicas. Nodes often pause for less than
+    /// half a second. Each region must keep all guarantees of a healthy cluster.
     pub const PAUSES: Profile = Profile {
         name: "pauses",
         pauses: true,
@@ -257,7 +258,8 @@ impl Profile {
         nodes: (3, 3),
         ..Profile::CALM
     };
-    /// The same overload under all faults. The cluster must recover when both have ended.
+    /// Like [`Profile::OVERLOAD`], with all faults. The cluster must recover once the overload and
+    /// the faults end.
     pub const OVERLOAD_FAULTS: Profile = Profile {
         name: "overload-faults",
         faults: true,
@@ -297,7 +299,8 @@ impl Profile {
         cuts: true,
         ..Profile::LINEARIZABLE.without_alterations()
     };
-    /// One node has hanging syncs, a full disk or a slow or cut link, or has had a fast clock.
+    /// Linearizable buckets, while one node has hanging syncs, a full disk, a slow or cut link, or
+    /// a temporarily fast clock.
     pub const LINEARIZABLE_DEGRADED: Profile = Profile {
         name: "linearizable-degraded",
         faults: false,
@@ -371,7 +374,7 @@ impl Profile {
         Profile::focused(TargetScenario::ExpiredIds),
     ];
 
-    /// The smallest cluster that can reach the state of a focus.
+    /// Returns the profile with the smallest cluster that can reach the target scenario.
     #[must_use]
     pub const fn focused(focus: TargetScenario) -> Profile {
         let small = Profile {
@@ -436,7 +439,7 @@ impl Profile {
         }
     }
 
-    /// The same profile, in which all keyspaces keep their initial replication.
+    /// Returns this profile with keyspace alterations disabled.
     #[must_use]
     pub const fn without_alterations(self) -> Profile {
         Profile {
@@ -445,14 +448,14 @@ impl Profile {
         }
     }
 
-    /// Whether this is `alterations`, `home-moves` or `lifecycle`. Their seeds have few clients,
-    /// and rest only briefly.
-    pub(crate) fn is_about_alterations(&self) -> bool {
+    /// Whether this is `alterations`, `home-moves` or `lifecycle`, whose seeds have few clients and
+    /// a short final phase.
+    pub(crate) fn targets_alterations(&self) -> bool {
         self.alters_regions() && !self.mixed
     }
 
-    /// Whether the only clients are those of collections or counters. Their seeds are short, and
-    /// have frequent faults.
+    /// Whether the only workload is collections or counters. Such seeds are short, with frequent
+    /// faults.
     pub(crate) fn has_only_crdts(&self) -> bool {
         self.collections || self.counters
     }
@@ -462,7 +465,7 @@ impl Profile {
         self.alterations && self.regions > 1 && !self.linearizable
     }
 
-    /// The same profile with a deliberate defect.
+    /// Returns this profile with a deliberate defect.
     #[must_use]
     pub fn with(self, mutant: Mutant) -> Profile {
         Profile {
@@ -476,13 +479,15 @@ impl FromStr for Profile {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        let known = |p: &Profile| p.name == name;
-        Profile::ALL.into_iter().find(known).ok_or_else(|| {
-            let names: Vec<&str> = Profile::ALL.iter().map(|p| p.name).collect();
-            format!(
-                "there is no profile '{name}': choose one of {}",
-                names.join(", ")
-            )
-        })
+        Profile::ALL
+            .into_iter()
+            .find(|profile| profile.name == name)
+            .ok_or_else(|| {
+                let names: Vec<&str> = Profile::ALL.iter().map(|p| p.name).collect();
+                format!(
+                    "there is no profile '{name}': choose one of {}",
+                    names.join(", ")
+                )
+            })
     }
 }

@@ -3,14 +3,13 @@
 use super::Profile;
 use crate::focus::TargetScenario;
 
-/// A deliberate defect, to check that the simulator finds such defects. The code of the nodes stays
-/// unchanged. Instead, the simulator changes messages or disks, so that the cluster behaves as if
-/// its nodes had the defect.
+/// A deliberate defect that the simulator must detect. The node code is unchanged: the simulator
+/// tampers with messages or disks, so that the cluster behaves as if its nodes had the defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutant {
     /// Nodes treat the contexts of puts as empty, as if the client had seen no value.
     DropContexts,
-    /// A restarted vnode uses its old actor id again and counts from one (against rule R1).
+    /// A restarted vnode reuses its old actor id and restarts its counter (against rule R1).
     ReuseCounter,
     /// Commits are reported as synced before they are on the disk.
     AckBeforeSync,
@@ -38,21 +37,21 @@ pub enum Mutant {
     SkipUnreachableRegions,
     /// Conditional writes take effect even if their conditions do not hold.
     IgnoreConditions,
-    /// A listing asks one replica of each partition, regardless of `r`.
+    /// A listing queries only one replica per partition, regardless of `r`.
     ListOne,
-    /// Copies of a value have later expiry times than the original (against rule R16).
+    /// Replicated values expire later than the original (against rule R16).
     ExtendTtl,
-    /// Copies of a value have no expiry time, so nodes show expired values (against rule R16).
+    /// Replicated values lose their expiry time, so nodes return expired values (against rule R16).
     LoseTtl,
     /// Replicas confirm that a value has expired, although they know a later expiry time (against
     /// rule R16).
     ConfirmExpiry,
     /// A fallback deletes a hint although the target node has not stored it.
     SkipHintFlush,
-    /// Copies on fallbacks count towards `pw`.
+    /// Acknowledgements from fallbacks count towards `pw`.
     CountFallbackForPw,
     /// Tombstones are purged as soon as all replicas have confirmed them, while earlier reads are
-    /// still under way (against rule R15).
+    /// still in flight (against rule R15).
     PurgeEarly,
     /// In the missing-value check, a replica that never had the value, or that has lost data, votes
     /// as if it had once had the value (against rule R3).
@@ -69,9 +68,10 @@ pub enum Mutant {
     HideRemovals,
     /// Exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
-    /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
+    /// A node that knows a new layout accepts writes that reference only the old one (against rule
+    /// R4).
     TakeOldWrites,
-    /// A node that knows that a layout change is complete responds to reads by the old layout
+    /// A node that knows that a layout change is complete serves reads under the old layout
     /// (against rule R4).
     ServeOldReads,
     /// Nodes report that all nodes are bootstrapped, and have handed over their data, as soon as
@@ -80,48 +80,47 @@ pub enum Mutant {
     /// While the layout changes, a node that loses a partition acknowledges writes to it but does
     /// not store them.
     WriteNewAlone,
-    /// A node that is asked to accept a layout acknowledges this, but does not store the layout.
+    /// A layout acceptor acknowledges a proposal but does not store it.
     AcceptAnyLayout,
-    /// A founder with a replaced disk founds the cluster again.
+    /// A founding node with a replaced disk initializes the cluster again.
     FoundAgain,
     /// Proposers count the layout votes of nodes that have lost state.
     CountUnrecoveredVotes,
-    /// Nodes do not get the session state that the client sends.
+    /// Nodes ignore the session state that the client sends.
     ForgetSessions,
     /// The repair of a corrupt record overwrites later writes to its key (against rule R18).
     OverwriteCorrupt,
-    /// Each node gets reports that all other clocks agree with its own. So a node whose clock is
-    /// wrong takes timestamps from its own time of day (against rule R10).
+    /// Commit reports always confirm the receiver's clock, so a node with a wrong clock keeps
+    /// timestamping writes (against rule R10).
     TrustOwnClock,
-    /// Every replica coordinates the writes that it gets, even if they exclude others, and waits
-    /// for no other replica.
+    /// Every replica coordinates the exclusive writes that it receives, instead of deferring to the
+    /// write owner.
     CoordinateAnywhere,
-    /// A replica that becomes the first one does not wait for the writes of the one before.
+    /// A new write owner does not wait for the previous owner's writes.
     IgnoreOwnership,
     /// A node does not announce its shutdown.
     StopSilently,
-    /// A put without a context removes the values that each replica has when the put arrives, and
-    /// not only the values that its coordinator had. So two concurrent puts can remove each other
-    /// (against rule R17).
+    /// A put without a context removes each replica's current values, not only the coordinator's,
+    /// so two concurrent puts can remove each other (against rule R17).
     OverwriteEverywhere,
-    /// A new version writes something before the cluster has the level for it.
+    /// A new version stores data that the cluster's feature level does not yet allow.
     ForgetFeatureLevel,
     /// Nodes ignore the expiry times that Redis clients set.
     LoseEnds,
-    /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
-    /// added at the same time remains.
+    /// Replicas do not receive the removal marker of a deleted Redis value, so a concurrently added
+    /// field survives.
     LoseMarks,
-    /// A replica that gets two new elements of a list from another one swaps them.
+    /// A replica swaps two new list elements that it receives from another replica.
     ReorderLists,
     /// Each command of a Redis client runs twice.
     RunTwice,
-    /// The gateway sends any write again after an unknown outcome.
+    /// The gateway retries every write whose outcome is unknown.
     ResendAnyWrite,
-    /// The writes of a script to two keys of a hash tag are two requests.
+    /// A script's writes to two keys with the same hash tag are sent as two requests.
     TearScript,
     /// `EXEC` has no condition, although its client has sent `WATCH`.
     IgnoreWatch,
-    /// Of the pages of a dot clock, only the first one of each actor is stored.
+    /// Only the first dot clock page of each actor is stored.
     LosePages,
     /// The range of a dot covers earlier dots of its key, as with a stale dot cache.
     WidenDotRanges,
@@ -131,11 +130,11 @@ pub enum Mutant {
     /// A self-contained write carries only the tombstones of the values that it replaces (against
     /// rule R14).
     CarryLastTombstone,
-    /// A record counts as self-contained although it has further tombstones, which the write of its
-    /// value has not carried (against rule R14).
+    /// A record is marked self-contained although it has tombstones that its value's write did not
+    /// carry (against rule R14).
     MarkAllSelfContained,
-    /// A put that keeps a sibling carries all tombstones of its key. So a replica gets a tombstone
-    /// without the value that replaced the removed one (against rule R14).
+    /// A put that keeps a sibling carries all of its key's tombstones, so a replica receives a
+    /// tombstone without the value that replaced the removed one (against rule R14).
     CarryBesideSiblings,
     /// A leaf keeps a header although its record has gained a sibling.
     KeepStaleHeader,
@@ -161,16 +160,15 @@ pub enum Mutant {
     AdmitAll,
     /// An overloaded node defers no background work.
     DeferNothing,
-    /// A node starts with stored sums of its Merkle trees, although commits have followed them.
+    /// A node starts with stored Merkle sums that later commits have made stale.
     TrustOldSums,
     /// A range delete of records covers their whole partition (against rule R6).
     DeleteWholePartition,
-    /// A range delete of leaves does not write the leaves of other buckets again.
+    /// A range delete of Merkle leaves does not rewrite the leaves of other buckets.
     LoseOtherLeaves,
     /// The purge of a dropped bucket deletes ranges of records, but no ranges of leaves.
     KeepDroppedLeaves,
-    /// Only the replica that coordinates a write notifies watchers. It does so before a quorum has
-    /// the write.
+    /// Only a write's coordinator notifies watchers, and it does so before a quorum has the write.
     NotifyOnlyFirst,
     /// A watcher reads without its session.
     WatchWithoutSession,
@@ -198,31 +196,33 @@ pub enum Mutant {
     ProlongLeases,
     /// Commit reports omit suspicions and full disks, so a degraded replica stays the owner.
     HideDegradation,
-    /// Replies to commit reports confirm any clock, so a skewed owner stays (against rule L13).
+    /// Replies to commit reports confirm any clock, so a skewed owner keeps ownership (against rule
+    /// L13).
     HideOwnerSkew,
-    /// A proposer serves forwarded requests during its backoff, so a duel never ends.
+    /// A proposer serves forwarded requests during its backoff, so duelling proposers livelock.
     IgnoreDuelBackoff,
     /// Coordinators compute the majority of a write from the initial number of replicas (against
     /// rule A2).
     CountInitialReplicas,
-    /// The description of a bucket shows the initial replication of its set (against rule A3).
+    /// A bucket's description shows the initial replication of its keyspace (against rule A3).
     DescribeInitialSet,
-    /// A new bucket joins the set that began with the wanted replication, although that set was
-    /// altered since (against rule A4).
+    /// A new bucket joins the keyspace that was created with the requested replication, although it
+    /// has since been altered (against rule A4).
     ReuseAlteredSet,
-    /// The proposer of an alteration knows no numeric quorum of a bucket (against rule A6).
+    /// The proposer of an alteration ignores the numeric quorums of buckets (against rule A6).
     AllowImpossibleQuorum,
     /// While the home region moves, an owner's writes are acknowledged although the other home does
     /// not have them (against rule A9).
     SkipOtherHome,
-    /// A node keeps the records of a set of which it is no replica any more (against rule A11).
+    /// A node keeps the records of a keyspace that it no longer replicates (against rule A11).
     KeepPurgedRecords,
-    /// A node reports no keyspace purge as soon as its region leaves a set (against rule A11).
+    /// A node reports its keyspace purge as complete as soon as its region leaves the keyspace
+    /// (against rule A11).
     ReportKeyspacePurgedEarly,
 }
 
 impl Mutant {
-    /// A profile whose seeds find this mutant early.
+    /// Returns a profile that detects this mutant within few seeds.
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {

@@ -45,18 +45,20 @@ use crate::world::World;
 use crate::world::actors::{ActorRegistry, Workload};
 
 pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
-    let (profile, actors) = (&world.profile, &mut world.actors);
-    let (layout, is_calm) = (&world.cluster.first_layout, world.scope.is_calm);
+    let profile = &world.profile;
+    let actors = &mut world.actors;
+    let layout = &world.cluster.first_layout;
+    let is_calm = world.scope.is_calm;
     let linearizable_rng = SharedRng::new(stream(seed, 52));
     if profile.collections {
         actors.add_workload(LargeCollectionWorkload::new(seed, profile));
     } else if profile.counters {
-        actors.add_workload(CrdtWorkload::of_counters(seed, profile));
+        actors.add_workload(CrdtWorkload::for_counters(seed, profile));
         actors.add_checker(OperationIdChecker::default());
     } else if let Some(focus) = profile.focus {
         actors.add_workload(RegisterWorkload::new(mix));
         if focus == TargetScenario::WrongRegion {
-            add_drawn(actors, RedisWorkload::draw(seed, is_calm, false));
+            add_optional_workload(actors, RedisWorkload::draw(seed, is_calm, false));
         }
         if focus == TargetScenario::BucketUpdates {
             actors.add_workload(BucketUpdateWorkload::new(seed));
@@ -67,9 +69,9 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         let mut clients = LinearizableWorkload::new(linearizable_rng);
         let locks = profile
             .lifecycle_locks
-            .then(|| LockWorkload::beside(seed, &mut clients));
+            .then(|| LockWorkload::alongside(seed, &mut clients));
         actors.add_workload(clients);
-        add_drawn(actors, locks);
+        add_optional_workload(actors, locks);
         actors.add_fault(LifecycleOperator::new(seed, layout));
     } else if profile.degraded {
         let mut rng = stream(seed, 55);
@@ -80,7 +82,7 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
         add_linearizable(actors, seed, profile, linearizable_rng);
     } else if profile.home_moves {
         actors.add_workload(ContentionWorkload::new(seed));
-    } else if profile.is_about_alterations() {
+    } else if profile.targets_alterations() {
         actors.add_workload(RegisterWorkload::new(mix));
         actors.add_workload(KeyspaceWorkload::new(seed));
     } else if profile.retirements {
@@ -96,7 +98,7 @@ pub(crate) fn add_actors(world: &mut World, seed: u64, mix: &OperationMix) {
     add_common_faults(world);
 }
 
-fn add_drawn(actors: &mut ActorRegistry, workload: Option<impl Workload + 'static>) {
+fn add_optional_workload(actors: &mut ActorRegistry, workload: Option<impl Workload + 'static>) {
     if let Some(workload) = workload {
         actors.add_workload(workload);
     }
@@ -105,9 +107,9 @@ fn add_drawn(actors: &mut ActorRegistry, workload: Option<impl Workload + 'stati
 fn add_linearizable(actors: &mut ActorRegistry, seed: u64, profile: &Profile, rng: SharedRng) {
     let mut clients = LinearizableWorkload::new(rng.clone());
     let has_locks = !profile.moves && !seed.is_multiple_of(2);
-    let locks = has_locks.then(|| LockWorkload::beside(seed, &mut clients));
+    let locks = has_locks.then(|| LockWorkload::alongside(seed, &mut clients));
     actors.add_workload(clients);
-    add_drawn(actors, locks);
+    add_optional_workload(actors, locks);
     actors.add_fault(BurstFaults::new(rng.clone()));
     if profile.cuts {
         actors.add_fault(MinorityPartitionFault::new(rng));
@@ -118,30 +120,31 @@ fn add_linearizable(actors: &mut ActorRegistry, seed: u64, profile: &Profile, rn
 }
 
 fn add_random_workloads(actors: &mut ActorRegistry, seed: u64, profile: &Profile, is_calm: bool) {
-    // In `updates`, the kind `redis` stands for what the next level adds.
+    // In `updates`, `redis` buckets represent the feature that the next level adds.
     let has_redis = !profile.updates || profile.mixed;
-    add_drawn(actors, CrdtWorkload::draw(seed));
-    add_drawn(actors, ExpiryWorkload::draw(seed));
+    add_optional_workload(actors, CrdtWorkload::draw(seed));
+    add_optional_workload(actors, ExpiryWorkload::draw(seed));
     if has_redis {
-        add_drawn(actors, RedisWorkload::draw(seed, is_calm, profile.restarts));
-        add_drawn(actors, TransferWorkload::draw(seed, is_calm));
+        add_optional_workload(actors, RedisWorkload::draw(seed, is_calm, profile.restarts));
+        add_optional_workload(actors, TransferWorkload::draw(seed, is_calm));
     }
-    add_drawn(actors, Fuzzer::draw(seed, profile.copies));
+    add_optional_workload(actors, Fuzzer::draw(seed, profile.copies));
     if has_redis {
-        add_drawn(actors, CollectionWorkload::draw(seed, is_calm));
+        add_optional_workload(actors, CollectionWorkload::draw(seed, is_calm));
     }
-    add_drawn(actors, BucketCreationWorkload::draw(seed, profile.copies));
+    add_optional_workload(actors, BucketCreationWorkload::draw(seed, profile.copies));
     if has_redis {
-        add_drawn(actors, SequenceWorkload::draw(seed, profile.mutant));
+        add_optional_workload(actors, SequenceWorkload::draw(seed, profile.mutant));
     }
-    add_drawn(actors, WatchWorkload::draw(seed, profile.mutant));
+    add_optional_workload(actors, WatchWorkload::draw(seed, profile.mutant));
     if profile.regions > 1 && profile.faults {
-        add_drawn(actors, BucketUpdateWorkload::draw(seed));
+        add_optional_workload(actors, BucketUpdateWorkload::draw(seed));
     }
 }
 
 fn add_common_faults(world: &mut World) {
-    let (profile, actors) = (&world.profile, &mut world.actors);
+    let profile = &world.profile;
+    let actors = &mut world.actors;
     actors.add_fault(RandomFaults::default());
     if profile.changes {
         let gap_us = draw_change_gap_us(profile, &mut world.rng);
@@ -149,7 +152,7 @@ fn add_common_faults(world: &mut World) {
         if !has_own_operator {
             actors.add_fault(LayoutChangeFault::new(gap_us));
         }
-        // In `lifecycle`, a node that gains no partition may still need room to recover.
+        // In `lifecycle`, a node that gains no partition may still need disk space to recover.
         let has_full_disks = !profile.lifecycle && world.scope.kinds.contains(&FaultKind::FullDisk);
         actors.add_fault(RebalanceFinalizer::new(has_full_disks));
     }
@@ -167,12 +170,12 @@ fn add_common_faults(world: &mut World) {
     }
 }
 
-/// The mean time between two layout changes. Short runs need frequent ones.
+/// Draws the mean interval between layout changes. Short runs need frequent changes.
 fn draw_change_gap_us(profile: &Profile, rng: &mut ChaCha12Rng) -> u64 {
     let drawn = rng.random_range(1_000_000..10_000_000);
     if profile.linearizable || profile.collections {
         2_000_000
-    } else if profile.is_about_alterations() || (profile.alterations && profile.mixed) {
+    } else if profile.targets_alterations() || (profile.alterations && profile.mixed) {
         1_200_000
     } else {
         drawn

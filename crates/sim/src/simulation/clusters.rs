@@ -25,21 +25,23 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     }
     let mut drawn = draw_linearizable_cluster(seed, profile);
     let mut rng = stream(seed, 61);
-    if profile.is_about_alterations() {
+    if profile.targets_alterations() {
         if rng.random_bool(0.5) {
-            (drawn.regions, drawn.copies) = (3, 1);
+            drawn.regions = 3;
+            drawn.copies = 1;
         }
     } else if profile.alterations {
         // The other seeds keep their numeric quorums.
         drawn.alterations = rng.random_bool(0.4);
         if drawn.alterations {
-            (drawn.changes, drawn.spares) = (true, profile.spares);
+            drawn.changes = true;
+            drawn.spares = profile.spares;
         }
     }
     drawn
 }
 
-/// Draws the cluster of a linearizable profile. Other profiles stay as they are.
+/// Draws the cluster of a linearizable profile. Other profiles are returned unchanged.
 fn draw_linearizable_cluster(seed: u64, profile: &Profile) -> Profile {
     if profile.degraded {
         return draw_degraded_cluster(seed, profile);
@@ -54,7 +56,7 @@ fn draw_linearizable_cluster(seed: u64, profile: &Profile) -> Profile {
         3 | 4 => (1, 5, (5, 5)),
         _ => (3, 1, (3, 4)),
     };
-    // Without alterations, a random change could remove a region of the buckets.
+    // Without alterations, a random change could remove a region that the buckets use.
     let changes = profile.changes && regions == 1 && (profile.restarts || rng.random_bool(0.4));
     Profile {
         regions,
@@ -66,7 +68,7 @@ fn draw_linearizable_cluster(seed: u64, profile: &Profile) -> Profile {
     }
 }
 
-/// One region of three nodes, or three regions of one or two.
+/// Picks either one region with three nodes, or three regions with one or two nodes each.
 fn draw_degraded_cluster(seed: u64, profile: &Profile) -> Profile {
     let shapes = [(1, 3, 3), (3, 1, 3), (3, 1, 6), (3, 2, 6)];
     let (regions, copies, nodes) = shapes[(seed % 4) as usize];

@@ -1,5 +1,5 @@
-//! The end of a run: the replicas must converge. Then they are compared, and each key is read from
-//! all replicas.
+//! The final phase of a run: waits for convergence, compares the replicas, and reads each key from
+//! all of them.
 
 use quorate_protocol::{
     BucketEntry, Get, KeyContent, KeyResponse, ListRequest, Quorum, Request, Response,
@@ -8,21 +8,21 @@ use quorate_protocol::{
 use super::sales::check_sales;
 use crate::checkers::convergence::{
     CONVERGE_US, all_differences, check_all_become_idle, check_corruption_was_injected,
-    check_counts, check_dropped_rows_are_gone, check_hints_are_gone, check_no_maintenance_is_left,
-    converge, converge_with_empty_logs, differences,
+    check_dropped_rows_are_gone, check_hints_are_gone, check_key_counts,
+    check_no_maintenance_is_left, converge_with_empty_logs, differences, run_until_converged,
 };
 use crate::checkers::keyspace_purge::check_keyspace_purge;
 use crate::clients::BUCKET;
 use crate::faults::completion::finish_change;
-use crate::requests::reading;
+use crate::requests::read_options;
 use crate::world::actors::{ActorRegistry, ActorRequirement, Observation};
 use crate::world::{HOST_STATS_US, SETTLE_US, World};
 
 /// How long the cluster runs after convergence, to check that the replicas stay equal. Covers two
 /// anti-entropy intervals and some garbage collection of tombstones.
 const STABLE_US: u64 = 12_000_000;
-/// How much longer a run with watchers rests. A watcher lists its prefix once a minute, and may
-/// then take five seconds to give up a session. The checks before have taken 18 s of this time.
+/// The additional settling time for runs with watchers. A watcher lists its prefix once a minute,
+/// and may then take five seconds to abandon a session. The preceding checks cover 18 s of that.
 const WATCH_US: u64 = 50_000_000;
 
 pub(crate) struct FinalStateChecker<'a> {
@@ -50,7 +50,7 @@ impl<'a> FinalStateChecker<'a> {
             check_crdts_at_rest(world);
             return Vec::new();
         }
-        if world.profile.is_about_alterations() {
+        if world.profile.targets_alterations() {
             return self.check_alterations_at_rest(world);
         }
         // List the keys before any read has repaired replicas, so that the listing itself must
@@ -58,12 +58,12 @@ impl<'a> FinalStateChecker<'a> {
         let mut listed = list_all(world, Quorum::All);
         world.run_for(SETTLE_US);
         if listed.is_none() {
-            // The listing failed. The reason may be that it repaired replicas, and that a disk then
-            // failed to sync. By now, that disk has been replaced.
+            // The listing may have failed because it triggered a repair whose sync failed. That
+            // disk has been replaced by now.
             listed = list_all(world, Quorum::All);
         }
-        converge(world);
-        // Check that this does not change.
+        run_until_converged(world);
+        // The replicas must remain converged.
         world.run_for(STABLE_US);
         check_hints_are_gone(world);
         if listed.is_none() {
@@ -72,21 +72,21 @@ impl<'a> FinalStateChecker<'a> {
         }
         // Idempotency records of increments may have expired meanwhile. They leave tombstones,
         // which are garbage-collected.
-        converge(world);
+        run_until_converged(world);
         // Compare the replicas before any read has repaired them.
         self.compare_registers(world);
         world.publish(Observation::Converged);
         check_no_maintenance_is_left(world);
-        check_counts(world);
+        check_key_counts(world);
         check_corruption_was_injected(world);
         // The first reads repair the replicas.
         self.read_all(world);
         world.run_for(SETTLE_US);
-        let shown = self.values_at_rest(world);
+        let final_values = self.values_at_rest(world);
         self.compare_registers(world);
         // The replicas of other keys may differ for a moment, because they remove expired
         // idempotency records at different times.
-        let limit_us = world.allow_for_slow_links(CONVERGE_US);
+        let limit_us = world.extend_for_slow_links(CONVERGE_US);
         world.run_until(limit_us, HOST_STATS_US, |world| {
             all_differences(world).is_empty()
         });
@@ -95,8 +95,11 @@ impl<'a> FinalStateChecker<'a> {
             world.run_for(WATCH_US);
         }
         ActorRegistry::each_workload(world, |workload, world| workload.check(world));
-        let live = shown.iter().filter(|(_, values)| !values.is_empty());
-        let live: Vec<String> = live.map(|(key, _)| key.clone()).collect();
+        let live: Vec<String> = final_values
+            .iter()
+            .filter(|(_, values)| !values.is_empty())
+            .map(|(key, _)| key.clone())
+            .collect();
         let again = list_all(world, Quorum::Majority);
         for listed in [listed, again] {
             if listed.as_ref() != Some(&live) {
@@ -109,8 +112,8 @@ impl<'a> FinalStateChecker<'a> {
         world.publish(Observation::Quiescent);
         check_all_become_idle(world);
         check_dropped_rows_are_gone(world);
-        // Nodes outside of the layout are left out. They may know of bucket changes that no other
-        // node has heard of, because no node asks them.
+        // Skip nodes outside the layout. No peer queries them, so they may know of bucket changes
+        // that no other node has.
         let members = world
             .cluster
             .settled_layout
@@ -126,13 +129,14 @@ impl<'a> FinalStateChecker<'a> {
                 .violations
                 .push(format!("at rest the bucket tables differ: {tables:?}"));
         }
-        // Without the name, no backup could find the keys.
-        let is_named = |table: &Vec<_>| {
-            let mut entries = table.iter();
-            entries.any(|entry: &BucketEntry| entry.name == BUCKET && entry.is_in_use())
+        // A backup can find keys only if the bucket table lists their bucket.
+        let lists_bucket = |table: &Vec<_>| {
+            table
+                .iter()
+                .any(|entry: &BucketEntry| entry.name == BUCKET && entry.is_in_use())
         };
-        let has_keys = shown.iter().any(|(_, values)| !values.is_empty());
-        if has_keys && !tables.iter().all(is_named) {
+        let has_keys = final_values.iter().any(|(_, values)| !values.is_empty());
+        if has_keys && !tables.iter().all(lists_bucket) {
             world.violations.push(format!(
                 "at rest there are keys in a bucket that no table names: {tables:?}"
             ));
@@ -141,44 +145,44 @@ impl<'a> FinalStateChecker<'a> {
             check_keyspace_purge(world);
         }
         check_sales(world);
-        shown
+        final_values
     }
 
-    /// The shorter end of a run that is only about alterations. Returns the values of each key.
+    /// Runs the shorter final checks of the alteration profiles. Returns the values of each key.
     fn check_alterations_at_rest(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
         // A layout may have been chosen just after the faults had ended.
         finish_change(world, false);
         if world.scope.may_corrupt() {
-            // Scrubs find the corruption that makes no replica differ.
+            // Give scrubs time to find corruption that causes no replica divergence.
             world.run_for(STABLE_US);
         }
         if world.profile.lifecycle {
             converge_with_empty_logs(world);
         }
-        converge(world);
+        run_until_converged(world);
         world.violations.extend(all_differences(world));
         check_hints_are_gone(world);
         check_no_maintenance_is_left(world);
         check_corruption_was_injected(world);
         check_keyspace_purge(world);
-        let shown = self.values_at_rest(world);
+        let final_values = self.values_at_rest(world);
         ActorRegistry::each_workload(world, |workload, world| workload.check(world));
         world.publish(Observation::Quiescent);
-        shown
+        final_values
     }
 
     /// Reads each key from all replicas, which must succeed. Returns the values of each key.
     fn values_at_rest(&self, world: &mut World) -> Vec<(String, Vec<u64>)> {
-        let mut shown = Vec::new();
+        let mut final_values = Vec::new();
         for (key, values) in self.read_all(world) {
             match values {
-                Some(values) => shown.push((key.clone(), values)),
+                Some(values) => final_values.push((key.clone(), values)),
                 None => world.violations.push(format!(
                     "key {key}: the healed cluster does not respond to a read of all replicas"
                 )),
             }
         }
-        shown
+        final_values
     }
 
     /// Reads all keys at the same time, each from all its replicas through a random node. Returns
@@ -186,13 +190,14 @@ impl<'a> FinalStateChecker<'a> {
     fn read_all(&self, world: &mut World) -> Vec<(String, Option<Vec<u64>>)> {
         let mut reads = Vec::new();
         for key in self.keys {
-            let request = Request::Get(Get::new(BUCKET, key.clone(), reading(Quorum::All)));
-            let node = world.some_node();
+            let request = Request::Get(Get::new(BUCKET, key.clone(), read_options(Quorum::All)));
+            let node = world.random_node();
             let caller = world.send_own_request(0, node, request);
             reads.push((key.clone(), caller));
         }
         world.run_for(SETTLE_US);
-        let take_response = |(key, caller): (String, u64)| {
+        let mut results = Vec::new();
+        for (key, caller) in reads {
             let response = world.requests.own_responses.remove(&caller);
             let values = match response.map(Response::of_key) {
                 None => None,
@@ -210,9 +215,9 @@ impl<'a> FinalStateChecker<'a> {
                     None
                 }
             };
-            (key, values)
-        };
-        reads.into_iter().map(take_response).collect()
+            results.push((key, values));
+        }
+        results
     }
 
     /// Reports the differences between the replicas of each key in [`BUCKET`].
@@ -224,7 +229,7 @@ impl<'a> FinalStateChecker<'a> {
     }
 }
 
-/// The shorter end of a run that has only linearizable buckets.
+/// Runs the shorter final checks of a run with only linearizable buckets.
 fn check_linearizable_at_rest(world: &mut World) {
     converge_with_empty_logs(world);
     world.violations.extend(all_differences(world));
@@ -240,13 +245,13 @@ fn check_linearizable_at_rest(world: &mut World) {
     world.publish(Observation::Quiescent);
 }
 
-/// The shorter end of a run that has only large collections or counters.
+/// Runs the shorter final checks of a run with only large collections or counters.
 fn check_crdts_at_rest(world: &mut World) {
     if world.scope.may_corrupt() {
-        // Scrubs find the corruption that makes no replica differ.
+        // Give scrubs time to find corruption that causes no replica divergence.
         world.run_for(STABLE_US);
     }
-    converge(world);
+    run_until_converged(world);
     world.violations.extend(all_differences(world));
     check_hints_are_gone(world);
     world.publish(Observation::Converged);
@@ -266,7 +271,7 @@ fn list_all(world: &mut World, r: Quorum) -> Option<Vec<String>> {
             bucket: BUCKET.to_owned(),
             after,
             limit: 2,
-            options: reading(r),
+            options: read_options(r),
             ..ListRequest::default()
         });
         let Response::Listed(listing) = world.submit_and_wait(request)? else {

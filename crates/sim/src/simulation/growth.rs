@@ -1,5 +1,5 @@
-//! Measures the steady costs of a large cluster, and how long it takes to connect, to add nodes,
-//! and to converge.
+//! Measures the steady-state load of a large cluster, and how long it takes to connect, to add
+//! nodes, and to converge.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -36,12 +36,12 @@ pub struct Stage {
     pub bytes: u64,
 }
 
-/// The average work per node and second.
+/// The average load per node and second.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeLoad {
-    /// The messages that it sends.
+    /// Messages sent per second.
     pub messages: f64,
-    /// The syncs of its disk.
+    /// Disk syncs per second.
     pub syncs: f64,
 }
 
@@ -57,7 +57,9 @@ pub(crate) fn steady_costs(mut simulation: Simulation) -> [NodeLoad; 2] {
     put_new_key(world, 0, 0);
     world.run_for(SETTLE_US);
     let costs = [0, 2].map(|puts_per_second| {
-        let (messages, syncs, seconds) = (world.stats.messages, world.stats.syncs, 10);
+        let messages = world.stats.messages;
+        let syncs = world.stats.syncs;
+        let seconds = 10;
         let node_seconds = world.cluster.hosts.len() * seconds;
         let duration_us = seconds as u64 * 1_000_000;
         for put in 0..puts_per_second * node_seconds {
@@ -94,14 +96,14 @@ pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
     world
         .queue
         .cancel(|event| matches!(event, Event::Timer(fault) if *fault == changes));
-    let connected = stage(world, "all nodes are connected", |world| {
-        world.network.is_whole()
+    let connected = measure_stage(world, "all nodes are connected", |world| {
+        world.network.is_fully_connected()
     });
     // Write some data, so that the new nodes have something to fetch.
     run_faults(world);
     world.run_for(SETTLE_US);
     world.healing = true;
-    // The client of expiring values stops some time after this moment.
+    // The expiry workload stops some time after this point.
     world.fault_log.clocks_right_from = world.now;
     set_throttle(world, 0, Some(Limits::default().bootstrap_bytes_per_second));
     world.run_for(SETTLE_US);
@@ -120,12 +122,12 @@ pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
         alterations: Vec::new(),
     };
     world.send_own_request(0, 0, Request::Apply(Box::new(apply)));
-    let changed = stage(world, "all nodes use the new layout", |world| {
+    let changed = measure_stage(world, "all nodes use the new layout", |world| {
         world.cluster.layouts().last().map(Layout::version) == Some(version)
-            && world.cluster.no_change_is_left()
+            && world.cluster.is_layout_settled()
     });
     finish_change(world, false);
-    let converged = stage(world, "the replicas have converged", has_converged);
+    let converged = measure_stage(world, "the replicas have converged", has_converged);
     let differences = all_differences(world);
     world.violations.extend(differences);
     let nodes = world
@@ -135,8 +137,8 @@ pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
         .filter_map(|host| host.node.as_mut());
     world.violations.extend(
         nodes
-            .map(|node| node.inspect().maintenance_left())
-            .filter(|left| !left.is_empty()),
+            .map(|node| node.inspect().pending_maintenance())
+            .filter(|maintenance| !maintenance.is_empty()),
     );
     (
         vec![connected, changed, converged],
@@ -144,20 +146,26 @@ pub(crate) fn grow(mut simulation: Simulation) -> (Vec<Stage>, Vec<String>) {
     )
 }
 
-/// Runs until the cluster has reached a state.
-fn stage(world: &mut World, what: &'static str, is_done: impl Fn(&mut World) -> bool) -> Stage {
-    let (start, messages, bytes) = (world.now, world.stats.messages, world.stats.bytes);
+/// Runs until `is_done` holds, and measures the time and traffic that it took.
+fn measure_stage(
+    world: &mut World,
+    goal: &'static str,
+    is_done: impl Fn(&mut World) -> bool,
+) -> Stage {
+    let start = world.now;
+    let messages = world.stats.messages;
+    let bytes = world.stats.bytes;
     while !is_done(world) {
         if world.now > start + STAGE_US {
             world
                 .violations
-                .push(format!("not finished in time: {what}"));
+                .push(format!("not finished in time: {goal}"));
             break;
         }
         world.run_for(CONNECTION_CHECK_US);
     }
     Stage {
-        what,
+        what: goal,
         took: Duration::from_micros(world.now - start),
         messages: world.stats.messages - messages,
         bytes: world.stats.bytes - bytes,

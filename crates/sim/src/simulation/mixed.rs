@@ -1,4 +1,4 @@
-//! The profile `mixed`, which combines what the other profiles keep apart.
+//! The `mixed` profile, which combines features that the other profiles test separately.
 //!
 //! Each seed takes the cluster of `changes`, `alterations` or `linearizable`. The first two run the
 //! workloads of `short`. Rolling upgrades, wiped disks and slow links are drawn independently.
@@ -44,21 +44,24 @@ pub(super) fn add_faults(seed: u64, profile: &Profile, faults: &mut FaultModel) 
         faults.slow_link_delay_us = SLOW_RECORDS_US;
     }
     // A seed has at most one kind of data loss.
-    let is_other_loss = |one: &FaultKind| matches!(one, Corruption | LoseUnsyncedData | RecordLoss);
+    let is_other_loss =
+        |kind: &FaultKind| matches!(kind, Corruption | LoseUnsyncedData | RecordLoss);
     if !faults.is_none() && !faults.kinds.iter().any(is_other_loss) && rng.random_bool(0.5) {
         faults.kinds.extend([Rollback; 4]);
     }
 }
 
-/// The pairs of features that a finished seed has exercised, so that tests can require them.
-pub(crate) fn combinations(world: &World) -> Vec<String> {
+/// Returns the pairs of features that a finished seed has exercised, so that tests can require
+/// them.
+pub(crate) fn feature_pairs(world: &World) -> Vec<String> {
     if !world.profile.mixed {
         return Vec::new();
     }
     let has = |name: &str| world.stats.counts.get(name).is_some_and(|count| *count > 0);
     let has_regions = world.profile.regions > 1;
-    let is_altered = world.cluster.keyspaces().iter().any(|set| {
-        world.cluster.settled_layout.replication(set) != world.cluster.first_layout.replication(set)
+    let is_altered = world.cluster.keyspaces().iter().any(|keyspace| {
+        world.cluster.settled_layout.replication(keyspace)
+            != world.cluster.first_layout.replication(keyspace)
     });
     let features = [
         ("wipe", has("empty disk after a change")),
@@ -71,11 +74,15 @@ pub(crate) fn combinations(world: &World) -> Vec<String> {
         ("CRDTs", has("CRDT: added")),
         ("Redis", has("redis: done")),
     ];
-    let names = Vec::from_iter(features.iter().filter(|one| one.1).map(|one| one.0));
+    let names: Vec<_> = features
+        .iter()
+        .filter(|(_, is_used)| *is_used)
+        .map(|(name, _)| *name)
+        .collect();
     let mut pairs = Vec::new();
-    for (at, first) in names.iter().enumerate() {
+    for (index, first) in names.iter().enumerate() {
         pairs.extend(
-            names[at + 1..]
+            names[index + 1..]
                 .iter()
                 .map(|second| format!("{first} + {second}")),
         );

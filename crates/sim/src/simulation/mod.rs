@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use self::catalog::add_actors;
 use self::final_checks::FinalStateChecker;
-use self::mixed::combinations;
+use self::mixed::feature_pairs;
 use self::setup::Setup;
 use crate::checkers::add_checkers;
 use crate::checkers::convergence::SWEEP_US;
@@ -32,7 +32,7 @@ use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED, Report};
 
 /// Maximum time until every node has compared its bucket table with every other node.
 pub(crate) const COMPARE_ALL_TABLES_US: u64 = 60_000_000;
-/// The longest time until the clients have ended, in microseconds.
+/// The time limit for the clients to finish, in microseconds.
 const RUN_US_MAX: u64 = 60_000_000;
 /// Maximum time after healing until an operator's last layout is chosen, in microseconds.
 const APPLY_US_MAX: u64 = 60_000_000;
@@ -77,10 +77,10 @@ impl Simulation {
         run_healing(&mut world);
         let at_rest = FinalStateChecker::new(&mix.keys).check_convergence(&mut world);
         world.publish(Observation::Finished);
-        let history = Vec::from_iter(world.actors.history().cloned());
+        let history: Vec<_> = world.actors.history().cloned().collect();
         let n = quorum_replicas(&world, &mix);
-        for (key, shown) in &at_rest {
-            world.violations.extend(check_key(key, n, &history, shown));
+        for (key, values) in &at_rest {
+            world.violations.extend(check_key(key, n, &history, values));
             world.violations.extend(check_listings(key, n, &history));
         }
         let mut counts = BTreeMap::new();
@@ -90,7 +90,7 @@ impl Simulation {
         for (name, count) in &world.stats.counts {
             counts.insert((*name).to_owned(), *count);
         }
-        counts.extend(combinations(&world).into_iter().map(|pair| (pair, 1)));
+        counts.extend(feature_pairs(&world).into_iter().map(|pair| (pair, 1)));
         let succeeded = history.iter().filter(|op| op.outcome == Outcome::Ok);
         let count_of = |name: &str| counts.get(name).copied().unwrap_or(0);
         Report {
@@ -106,7 +106,7 @@ impl Simulation {
     }
 }
 
-/// The first phase: clients work, and faults happen.
+/// Runs the first phase, in which clients work while faults are injected.
 pub(crate) fn run_faults(world: &mut World) {
     if world.profile.overload {
         return world.run_for(flood::faults_us(&world.profile));
@@ -121,7 +121,7 @@ pub(crate) fn run_faults(world: &mut World) {
     while world.actors.needs(ActorRequirement::MoreOperations) && world.step() {}
 }
 
-/// The second phase: all faults end, and the cluster gets the time that the actors need.
+/// Runs the second phase, which ends all faults and waits as long as the actors require.
 fn run_healing(world: &mut World) {
     let has_late_merges = world.faults.late_merges > 0.0;
     world.heal();
@@ -130,7 +130,7 @@ fn run_healing(world: &mut World) {
     });
     ActorRegistry::each_fault(world, |fault, world| fault.heal(world));
     if has_late_merges {
-        // The last merges arrive. With a focus on them, garbage collection is also slow.
+        // Wait for the delayed merges. In a targeted scenario, garbage collection is also slower.
         let periods = if world.profile.focus.is_some() { 6 } else { 1 };
         world.run_for(periods * LATE_MERGE_US_MAX);
     }

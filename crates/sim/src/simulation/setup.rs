@@ -20,7 +20,7 @@ use crate::workloads::expiring;
 use crate::world::World;
 use crate::world::cluster::Cluster;
 
-/// A world without actors, and the drawn inputs of the actors that its configuration depends on.
+/// A world without actors, plus the randomly drawn actor inputs that its configuration depends on.
 pub(crate) struct Setup {
     pub(super) world: World,
     pub(super) mix: OperationMix,
@@ -33,15 +33,16 @@ impl Setup {
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         let nodes = rng.random_range(profile.nodes.0..=profile.nodes.1);
         let machines = draw_machines(seed, profile, nodes);
-        let id = |position| lifecycle::founder_id(seed, profile, position);
-        let spec = |position| node_spec(id(position), 1, profile.regions, machines);
+        let founders = (0..nodes)
+            .map(|position| {
+                let id = lifecycle::founder_id(seed, profile, position);
+                node_spec(id, 1, profile.regions, machines)
+            })
+            .collect();
         let spec = LayoutSpec {
             partitions: profile.partitions,
             replicas: profile.copies,
-            ..LayoutSpec::new(
-                max_feature_level(FEATURE_LEVELS),
-                (0..nodes).map(spec).collect(),
-            )
+            ..LayoutSpec::new(max_feature_level(FEATURE_LEVELS), founders)
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = FaultModel::draw(profile, &mut rng);
@@ -49,11 +50,13 @@ impl Setup {
             mixed::add_faults(seed, profile, &mut faults);
         }
         faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
-        let cold_reads = ColdReadFault::draw(seed, profile, faults.is_none());
+        let mut cold_reads = ColdReadFault::draw(seed, profile, faults.is_none());
         // A slow disk is a fault: its replica rejects reads, and fallbacks take its place.
         let has_fixed_faults =
             profile.focus.is_some() || profile.overload || profile.pauses || profile.home_moves;
-        let cold_reads = cold_reads.filter(|_| !has_fixed_faults && !profile.degraded);
+        if has_fixed_faults || profile.degraded {
+            cold_reads = None;
+        }
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
             // A request may wait for a stalled node, and then in its queues.
@@ -95,21 +98,20 @@ fn draw_mix(world: &mut World, seed: u64) -> OperationMix {
         mix.use_local_quorums();
     }
     if world.scope.is_calm && mix.has_groups {
-        mix.meet_batches();
+        mix.use_frequent_batches();
     }
     mix
 }
 
 fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
-    // In some seeds, nodes have room for only a few hints, and in some the background work is
-    // very slow.
+    // Some seeds have space for only a few hints, and some throttle background work heavily.
     let hint_bytes_max = [300, u64::MAX, u64::MAX][rng.random_range(0..3)];
     let background_bytes_per_second = [20_000, 10 << 20][rng.random_range(0..2)];
-    // Most seeds use the default. Some hedge every late read, and some have room for only one
+    // Most seeds use the defaults. Some hedge every slow read, and some allow only one concurrent
     // repair.
     let hedge_percent = [0, 10, 10, 100][rng.random_range(0..4)];
     let repairs_max = [1, 64][rng.random_range(0..2)];
-    // In some seeds, a few writes are already too many for a disk that is busy.
+    // In some seeds, a few writes already exceed the backlog limit of a busy disk.
     let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
     // Ownership transfers and sloppy quorums are exact only while replicas accept all writes.
     let disk_backlog_bytes_max =
@@ -118,7 +120,7 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         } else {
             disk_backlog_bytes_max
         };
-    // This is slow in most seeds, so that much happens while a layout changes.
+    // Bootstrap is slow in most seeds, so that many operations and faults overlap a layout change.
     let bootstrap_bytes_per_second = if profile.changes {
         [300, 1_000, 5_000, 1 << 30][rng.random_range(0..4)]
     } else {
@@ -128,8 +130,8 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
     let is_short = is_directed
         || profile.overload
         || profile.has_only_crdts()
-        || profile.is_about_alterations();
-    let ttl_skew_us = if expiring::is_long(seed) && !is_short {
+        || profile.targets_alterations();
+    let ttl_skew_us = if expiring::is_long_run(seed) && !is_short {
         expiring::LONG_US
     } else {
         SKEW_US
@@ -152,7 +154,7 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
         limits.leases_max = 1;
     }
     if is_directed {
-        // Tight limits would only keep the seed from its focus.
+        // Tight limits would only keep the seed from reaching its target scenario.
         limits.hint_bytes_max = u64::MAX;
     }
     if is_directed || profile.retirements {
@@ -168,13 +170,13 @@ fn draw_limits(seed: u64, profile: &Profile, rng: &mut ChaCha12Rng) -> Limits {
 /// Sets the fault budget and the limits of a seed with alterations.
 fn prepare_alterations(world: &mut World, seed: u64) {
     let is_short = world.profile.alters_regions() || world.profile.linearizable;
-    // Operators may declare nodes dead exactly if no disk loses data.
+    // Operators may declare nodes dead if and only if no disk loses data.
     let may_shrink = is_short
         && world.scope.may_declare_dead
         && (world.profile.home_moves || !seed.is_multiple_of(3));
     world.cluster.n = if may_shrink { 1 } else { NOMINAL_N };
     world.scope.may_declare_dead &= !may_shrink;
-    if world.profile.is_about_alterations() {
+    if world.profile.targets_alterations() {
         world.faults.slow_link_delay_us = 0;
     }
     if world.profile.home_moves {
@@ -185,7 +187,7 @@ fn prepare_alterations(world: &mut World, seed: u64) {
 
 /// Sets the intervals and rates of background work, which depend on the other limits.
 fn tune_maintenance(limits: &mut Limits, profile: &Profile, cold_reads: Option<&ColdReadFault>) {
-    // In a long seed, frequent maintenance would take most of the time.
+    // Frequent maintenance would dominate the run time of a long seed.
     let is_long = limits.ttl_skew_max > Duration::from_micros(SKEW_US);
     limits.anti_entropy_interval = Duration::from_secs(match profile.focus {
         _ if is_long => 300,

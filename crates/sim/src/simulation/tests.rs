@@ -1,4 +1,4 @@
-//! Runs workloads with faults that no profile combines them with.
+//! Tests combinations of workloads and faults that no profile has.
 
 use super::Simulation;
 use super::setup::Setup;
@@ -17,9 +17,9 @@ use crate::world::actors::Fault;
 
 const SEED: u64 = 0;
 
-/// Runs register and Redis clients under one fault, which must count `injected`. Linearizable
-/// clients trigger scripted faults, which otherwise start by themselves.
-fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
+/// Runs register and Redis clients under one fault, which must increment the counter `injected`.
+/// Linearizable clients trigger scripted faults, which otherwise start on a timer.
+fn assert_workloads_pass_under(fault: impl Fault, injected: &str, has_linearizable: bool) {
     let profile = Profile {
         nodes: (3, 3),
         partitions: 1,
@@ -61,21 +61,21 @@ fn assert_composes(fault: impl Fault, injected: &str, has_linearizable: bool) {
     assert!(report.history.iter().any(Operation::acknowledged));
 }
 
-fn cuts() -> MinorityPartitionFault {
+fn minority_partition_fault() -> MinorityPartitionFault {
     MinorityPartitionFault::new(SharedRng::new(stream(SEED, 2)))
 }
 
 #[test]
-fn a_scripted_fault_starts_without_a_cue() {
-    assert_composes(cuts(), "cut link", false);
+fn a_scripted_fault_starts_without_a_workload_trigger() {
+    assert_workloads_pass_under(minority_partition_fault(), "cut link", false);
 }
 
 #[test]
-fn a_scripted_fault_starts_on_cue() {
-    assert_composes(cuts(), "cut link", true);
+fn a_scripted_fault_starts_on_a_workload_trigger() {
+    assert_workloads_pass_under(minority_partition_fault(), "cut link", true);
 }
 
 #[test]
 fn restarts_compose_with_mixed_workloads() {
-    assert_composes(RollingRestartFault, "restart", true);
+    assert_workloads_pass_under(RollingRestartFault, "restart", true);
 }

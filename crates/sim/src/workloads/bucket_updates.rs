@@ -15,11 +15,13 @@ use crate::world::actors::{ActorRequirement, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 11 << CALLER_BITS;
-/// All buckets are created at the start. A later round updates at most one of them.
+/// The number of buckets. The first round creates all of them, and each later round updates at most
+/// one.
 const BUCKETS: usize = 12;
-/// This many are updated in the first rounds. The others are saved for network partitions.
+/// The number of buckets updated in the first rounds. The rest are only updated during network
+/// partitions.
 const EARLY_BUCKETS: usize = 3;
 const ROUND_GAP_US_MAX: u64 = 1_000_000;
 
@@ -31,7 +33,7 @@ const LOW_LIMIT: u32 = 8;
 enum Operation {
     Create,
     DisableSloppy,
-    /// Once it is acknowledged, the client lowers the limit through `next_node`.
+    /// Once this update is acknowledged, the client lowers the limit through `next_node`.
     SetHighLimit {
         next_node: usize,
     },
@@ -53,7 +55,7 @@ impl Operation {
     }
 }
 
-/// The client. Its log has the bucket number and the operation of each request.
+/// The bucket update client. Its log records the bucket number and operation of each request.
 pub(crate) struct BucketUpdateWorkload {
     rng: ChaCha12Rng,
     log: Log<(usize, Operation)>,
@@ -73,7 +75,7 @@ impl BucketUpdateWorkload {
         }
     }
 
-    /// Creates the client, if the seed has it.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut workload = BucketUpdateWorkload::new(seed);
         workload.rng.random_bool(0.3).then_some(workload)
@@ -110,7 +112,7 @@ impl Workload for BucketUpdateWorkload {
             for number in 0..BUCKETS {
                 self.send(world, node, number, Operation::Create);
             }
-        } else if self.next_bucket < EARLY_BUCKETS || !world.network.carries(node, node + 1) {
+        } else if self.next_bucket < EARLY_BUCKETS || !world.network.is_link_up(node, node + 1) {
             let number = self.next_bucket;
             self.next_bucket += 1;
             let next_node = node + 1;
@@ -129,9 +131,11 @@ impl Workload for BucketUpdateWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        let sent = self
+            .log
+            .record_response(world.now, reply.caller, &reply.response);
         if let (number, Operation::SetHighLimit { next_node }) = sent.op
-            && sent.is_done()
+            && sent.is_acknowledged()
             && !world.healing
         {
             self.send(world, next_node, number, Operation::SetLowLimit);
@@ -153,12 +157,10 @@ impl Workload for BucketUpdateWorkload {
         }
         let entries: Vec<_> = world
             .cluster
-            .hosts
-            .iter()
-            .filter_map(|host| host.node.as_ref())
+            .running()
             .flat_map(|node| node.inspect().buckets())
             .collect();
-        for sent in self.log.sent.iter().filter(|sent| sent.is_done()) {
+        for sent in self.log.sent.iter().filter(|sent| sent.is_acknowledged()) {
             let (number, operation) = sent.op;
             let name = bucket_name(number);
             let latest = entries.iter().filter(|entry| entry.name == name).max();

@@ -1,13 +1,14 @@
 //! Redis clients that use lists, sorted sets and floats.
 //!
-//! A quarter of the seeds have this workload. Each key has one purpose, which its name begins with:
+//! Runs in a quarter of the seeds. A key's prefix determines how it is used:
 //!
-//! - `list`, `zset`: clients add two new elements at a time, pop one, or read all from one replica.
-//!   An element stays until it is popped, and never returns. All reads show it in the same order.
-//! - `fraction`, `score`: everything that is added to a number counts once, and the sum is exact.
+//! - `list`, `zset`: clients push two new elements at a time, pop one, or read all from one
+//!   replica. An element remains until it is popped, and never reappears. All reads agree on the
+//!   order of elements.
+//! - `fraction`, `score`: each increment counts once, and the sum is exact.
 //!
-//! While the nodes are healthy, each region returns an element or a number only once. A push then
-//! also puts its elements beyond all earlier ones of its region.
+//! In a healthy cluster, each region returns a popped element or an incremented number only once,
+//! and a push places its elements beyond all those pushed earlier in its region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,22 +19,22 @@ use rand_chacha::ChaCha12Rng;
 
 use super::CREATE_US;
 use super::log::{Log, LoggedRequest};
-use super::redis::{command, is_healthy, write_to};
+use super::redis::{change_write, command, had_no_faults};
 use crate::history::Outcome;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, reading, set_bucket, write_one};
+use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
 use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 7 << CALLER_BITS;
 const BUCKET_NAME: &str = "clients-collections";
-/// How long the clients use a key, in microseconds.
+/// How long the clients use a key before moving to the next, in microseconds.
 const KEY_US: u64 = 6_000_000;
-/// How long the clients continue after the faults, in microseconds.
+/// How long the clients keep running after the faults end, in microseconds.
 const AFTER_FAULTS_US: u64 = 3_000_000;
 /// The longest pause between two requests, in microseconds.
 const GAP_US_MAX: u64 = 100_000;
@@ -43,17 +44,17 @@ const GAP_US_MAX: u64 = 100_000;
 enum Effect {
     CreateBucket,
     Read,
-    /// Puts its [elements](elements_of) at this end.
+    /// Pushes the request's [elements](elements_of) onto this end.
     PushLeft,
     PushRight,
     Pop,
-    /// Adds so many tenths.
+    /// Adds this many tenths.
     Add(i64),
 }
 
 #[derive(Debug)]
 struct Op {
-    /// The number of the request.
+    /// The request's index in the log.
     id: usize,
     effect: Effect,
     region: &'static str,
@@ -64,12 +65,12 @@ struct Op {
 /// The clients of lists, sorted sets and fractions.
 pub(crate) struct CollectionWorkload {
     rng: ChaCha12Rng,
-    /// Whether there are no faults.
+    /// Whether the run is free of faults.
     is_calm: bool,
     log: Log<Op>,
 }
 
-/// The elements that the request with this number pushes.
+/// Returns the two elements that request `id` pushes.
 fn elements_of(id: usize) -> [String; 2] {
     [format!("{id}a"), format!("{id}b")]
 }
@@ -78,8 +79,8 @@ fn purpose_of(key: &str) -> &str {
     key.split('-').next().unwrap_or_default()
 }
 
-/// The request that reads all of a key.
-fn read(key: &str, r: Quorum) -> Request {
+/// Builds a request that reads a key's entire value.
+fn read_request(key: &str, r: Quorum) -> Request {
     let line = match purpose_of(key) {
         "list" => "LRANGE 0 -1",
         "zset" => "ZRANGE 0 -1",
@@ -88,15 +89,15 @@ fn read(key: &str, r: Quorum) -> Request {
     };
     Request::Get(Get {
         commands: Some(vec![command(line).encode()]),
-        ..Get::new(BUCKET_NAME, key, reading(r))
+        ..Get::new(BUCKET_NAME, key, read_options(r))
     })
 }
 
-/// The elements or the number in a response. `None` if it has no reply, or an error.
-fn shown_in(response: Response) -> Option<Vec<String>> {
+/// Returns the elements or the number in a response, or `None` if it has no reply or an error.
+fn parse_elements(response: Response) -> Option<Vec<String>> {
     let replies = match response.of_key().ok()? {
         KeyResponse::Replies(replies) => replies,
-        // The node has not heard of the bucket yet.
+        // The node does not know the bucket yet.
         KeyResponse::Absent => return Some(Vec::new()),
         _ => return None,
     };
@@ -108,12 +109,12 @@ fn shown_in(response: Response) -> Option<Vec<String>> {
         Reply::Error(_) => None,
         Reply::Double(number) => Some(vec![number.to_string()]),
         Reply::Array(all) => Some(all.iter().filter_map(text).collect()),
-        one => Some(Vec::from_iter(text(one))),
+        single => Some(text(single).into_iter().collect()),
     }
 }
 
 impl CollectionWorkload {
-    /// Creates the clients, if the seed has this workload.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
         let mut rng = stream(seed, 12);
         rng.random_bool(0.25).then(|| CollectionWorkload {
@@ -123,17 +124,24 @@ impl CollectionWorkload {
         })
     }
 
-    fn next(&mut self, now: u64) -> (String, Effect, Request) {
+    fn draw_request(&mut self, now: u64) -> (String, Effect, Request) {
         let purposes = ["list", "list", "zset", "fraction", "score"];
         let purpose = purposes[self.rng.random_range(0..purposes.len())];
         let key = format!("{purpose}-{}", now / KEY_US);
         let id = self.log.sent.len();
-        let ([a, b], by) = (elements_of(id), self.rng.random_range(1..=9));
+        let [a, b] = elements_of(id);
+        let by = self.rng.random_range(1..=9);
         let (effect, line) = match (purpose, by) {
             ("fraction", _) => (Effect::Add(by), format!("INCRBYFLOAT 0.{by}")),
-            // Doubles hold halves exactly.
+            // Multiples of 0.5 are exact in floating point.
             ("score", _) => (Effect::Add(5 * by), format!("ZINCRBY {}e-1 m", 5 * by)),
-            (_, 1 | 2) => return (key.clone(), Effect::Read, read(&key, Quorum::Count(1))),
+            (_, 1 | 2) => {
+                return (
+                    key.clone(),
+                    Effect::Read,
+                    read_request(&key, Quorum::Count(1)),
+                );
+            }
             ("list", 3) => (Effect::PushLeft, format!("LPUSH {b} {a}")),
             ("list", 4 | 5) => (Effect::PushRight, format!("RPUSH {a} {b}")),
             ("list", 6) => (Effect::Pop, "RPOP".to_owned()),
@@ -141,30 +149,35 @@ impl CollectionWorkload {
             (_, 3..=5) => (Effect::PushRight, format!("ZADD {id} {a} {id} {b}")),
             _ => (Effect::Pop, "ZPOPMIN".to_owned()),
         };
-        let write = write_to(BUCKET_NAME, &key, &[command(&line)]);
+        let write = change_write(BUCKET_NAME, &key, &[command(&line)]);
         (key, effect, write_one(write, Options::default()))
     }
 
-    fn with<'a>(
+    fn with_effect<'a>(
         &'a self,
         key: &'a str,
         effect: Effect,
     ) -> impl Iterator<Item = &'a LoggedRequest<Op>> {
         self.log
-            .on(key)
+            .for_key(key)
             .filter(move |sent| sent.op.effect == effect)
     }
 
-    /// Checks the number that a key has at rest. `is_kept` says whether no disk lost data.
-    fn check_sum(&self, key: &str, rest: &[String], is_kept: bool) -> Result<(), String> {
-        let (mut least, mut most) = (0, 0);
-        for sent in self.log.on(key) {
+    /// Checks a key's number after convergence. `no_data_loss` is true if no disk lost data.
+    fn check_sum(&self, key: &str, converged: &[String], no_data_loss: bool) -> Result<(), String> {
+        let mut least = 0;
+        let mut most = 0;
+        for sent in self.log.for_key(key) {
             if let Effect::Add(by) = sent.op.effect {
-                least += if is_kept && sent.is_done() { by } else { 0 };
+                least += if no_data_loss && sent.is_acknowledged() {
+                    by
+                } else {
+                    0
+                };
                 most += by;
             }
         }
-        let sum = rest.first().map_or("0", String::as_str);
+        let sum = converged.first().map_or("0", String::as_str);
         if (least..=most).any(|tenths| (tenths as f64 / 10.0).to_string() == sum) {
             Ok(())
         } else {
@@ -172,29 +185,38 @@ impl CollectionWorkload {
         }
     }
 
-    /// Checks which elements a key has at rest.
-    fn check_elements(&self, key: &str, rest: &[String], is_kept: bool) -> Result<(), String> {
-        let pushes = self.with(key, Effect::PushLeft);
-        let pushes = pushes.chain(self.with(key, Effect::PushRight));
-        let pushed = pushes.flat_map(|sent| elements_of(sent.op.id).map(|one| (one, sent)));
+    /// Checks a key's elements after convergence.
+    fn check_elements(
+        &self,
+        key: &str,
+        converged: &[String],
+        no_data_loss: bool,
+    ) -> Result<(), String> {
+        let pushes = self
+            .with_effect(key, Effect::PushLeft)
+            .chain(self.with_effect(key, Effect::PushRight));
+        let pushed = pushes.flat_map(|sent| elements_of(sent.op.id).map(|element| (element, sent)));
         let mut missing: BTreeMap<_, _> = pushed.collect();
-        if let Some(one) = rest.iter().find(|one| missing.remove(*one).is_none()) {
-            return Err(format!("{one} was not pushed as often"));
+        if let Some(element) = converged
+            .iter()
+            .find(|element| missing.remove(*element).is_none())
+        {
+            return Err(format!("{element} was not pushed as often"));
         }
-        if !is_kept {
+        if !no_data_loss {
             return Ok(());
         }
         let mut unknown = 0;
-        for pop in self.with(key, Effect::Pop) {
-            unknown += usize::from(!pop.is_done());
-            if let Some(one) = pop.op.shown.first() {
-                if rest.contains(one) {
-                    return Err(format!("{one} was popped"));
+        for pop in self.with_effect(key, Effect::Pop) {
+            unknown += usize::from(!pop.is_acknowledged());
+            if let Some(element) = pop.op.shown.first() {
+                if converged.contains(element) {
+                    return Err(format!("{element} was popped"));
                 }
-                missing.remove(one);
+                missing.remove(element);
             }
         }
-        missing.retain(|_, push| push.is_done());
+        missing.retain(|_, push| push.is_acknowledged());
         if missing.len() <= unknown {
             Ok(())
         } else {
@@ -203,11 +225,13 @@ impl CollectionWorkload {
     }
 
     /// Checks that no two reads disagree about the order of two elements.
-    fn check_same_order(&self, key: &str, rest: &[String]) -> Result<(), String> {
-        let reads = self.with(key, Effect::Read).map(|sent| &sent.op.shown[..]);
+    fn check_same_order(&self, key: &str, converged: &[String]) -> Result<(), String> {
+        let reads = self
+            .with_effect(key, Effect::Read)
+            .map(|sent| &sent.op.shown[..]);
         let mut pairs = BTreeSet::new();
-        for shown in reads.chain([rest]) {
-            for (left, right) in pairs_in(shown) {
+        for shown in reads.chain([converged]) {
+            for (left, right) in ordered_pairs(shown) {
                 if pairs.contains(&(right, left)) {
                     return Err(format!("reads disagree on the order of {left} and {right}"));
                 }
@@ -217,30 +241,30 @@ impl CollectionWorkload {
         Ok(())
     }
 
-    /// Checks what holds in each region while its nodes are healthy.
-    fn check_regions(&self, key: &str, rest: &[String]) -> Result<(), String> {
+    /// Checks the per-region guarantees, which hold only in a healthy cluster.
+    fn check_regions(&self, key: &str, converged: &[String]) -> Result<(), String> {
         let mut returned = BTreeSet::new();
-        for sent in self.log.on(key) {
-            if let (Effect::Pop | Effect::Add(_), Some(one)) =
+        for sent in self.log.for_key(key) {
+            if let (Effect::Pop | Effect::Add(_), Some(element)) =
                 (sent.op.effect, sent.op.shown.first())
-                && !returned.insert((sent.op.region, one))
+                && !returned.insert((sent.op.region, element))
             {
-                return Err(format!("{one} was returned twice"));
+                return Err(format!("{element} was returned twice"));
             }
         }
         if purpose_of(key) != "list" {
             return Ok(());
         }
-        let push_of = |one: &str| {
-            let id: usize = one.trim_end_matches(['a', 'b']).parse().ok()?;
+        let push_of = |element: &str| {
+            let id: usize = element.trim_end_matches(['a', 'b']).parse().ok()?;
             self.log.sent.get(id)
         };
         let follows = |later: &LoggedRequest<Op>, effect, earlier: &LoggedRequest<Op>| {
             (later.op.effect, later.op.region) == (effect, earlier.op.region)
-                && earlier.is_done()
+                && earlier.is_acknowledged()
                 && earlier.end < later.start
         };
-        for (left, right) in pairs_in(rest) {
+        for (left, right) in ordered_pairs(converged) {
             if let (Some(a), Some(b)) = (push_of(left), push_of(right))
                 && (follows(a, Effect::PushRight, b) || follows(b, Effect::PushLeft, a))
             {
@@ -250,25 +274,27 @@ impl CollectionWorkload {
         Ok(())
     }
 
-    fn check_key(&self, world: &World, key: &str, rest: &[String]) -> Result<(), String> {
+    fn check_key(&self, world: &World, key: &str, converged: &[String]) -> Result<(), String> {
         if let "list" | "zset" = purpose_of(key) {
-            self.check_same_order(key, rest)?;
-            self.check_elements(key, rest, world.keeps_all_data())?;
+            self.check_same_order(key, converged)?;
+            self.check_elements(key, converged, world.has_kept_all_data())?;
         } else {
-            self.check_sum(key, rest, world.keeps_all_data())?;
+            self.check_sum(key, converged, world.has_kept_all_data())?;
         }
-        if self.is_calm || is_healthy(world) {
-            self.check_regions(key, rest)
+        if self.is_calm || had_no_faults(world) {
+            self.check_regions(key, converged)
         } else {
             Ok(())
         }
     }
 }
 
-/// Each element with each one that follows it.
-fn pairs_in(all: &[String]) -> impl Iterator<Item = (&String, &String)> {
-    let lefts = all.iter().enumerate();
-    lefts.flat_map(|(at, left)| all[at + 1..].iter().map(move |right| (left, right)))
+/// Returns all pairs of elements in which the first precedes the second.
+fn ordered_pairs(elements: &[String]) -> impl Iterator<Item = (&String, &String)> {
+    elements
+        .iter()
+        .enumerate()
+        .flat_map(|(index, left)| elements[index + 1..].iter().map(move |right| (left, right)))
 }
 
 impl Workload for CollectionWorkload {
@@ -285,12 +311,16 @@ impl Workload for CollectionWorkload {
         {
             return;
         }
-        let (gap, (key, effect, request)) = if self.log.sent.iter().any(LoggedRequest::is_done) {
-            (self.rng.random_range(0..GAP_US_MAX), self.next(world.now))
-        } else {
-            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
-            (CREATE_US, (String::new(), Effect::CreateBucket, create))
-        };
+        let (gap, (key, effect, request)) =
+            if self.log.sent.iter().any(LoggedRequest::is_acknowledged) {
+                (
+                    self.rng.random_range(0..GAP_US_MAX),
+                    self.draw_request(world.now),
+                )
+            } else {
+                let create = set_bucket(BUCKET_NAME, properties_with_kind(BucketKind::Redis));
+                (CREATE_US, (String::new(), Effect::CreateBucket, create))
+            };
         world.schedule(gap, Event::Begin(CALLERS, client));
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let op = Op {
@@ -310,9 +340,9 @@ impl Workload for CollectionWorkload {
             caller, response, ..
         }: NodeResponse,
     ) {
-        let sent = self.log.responded(world.now, caller, &response);
-        if sent.is_done() && sent.op.effect != Effect::CreateBucket {
-            match shown_in(response.clone()) {
+        let sent = self.log.record_response(world.now, caller, &response);
+        if sent.is_acknowledged() && sent.op.effect != Effect::CreateBucket {
+            match parse_elements(response.clone()) {
                 Some(shown) => sent.op.shown = shown,
                 None => world.violations.push(format!("{sent:?} got {response:?}")),
             }
@@ -320,9 +350,11 @@ impl Workload for CollectionWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let writes = self.log.sent.iter();
-        let writes =
-            writes.filter(|sent| !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read));
+        let writes = self
+            .log
+            .sent
+            .iter()
+            .filter(|sent| !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read));
         let keys: BTreeSet<_> = writes
             .map(|sent| (BUCKET_NAME.to_owned(), sent.key.clone()))
             .collect();
@@ -330,21 +362,21 @@ impl Workload for CollectionWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        if world.fault_log.has_lost_track() {
+        if world.fault_log.has_unpredictable_values() {
             return;
         }
         for (_, key) in self.keys() {
-            let rest = world
-                .submit_and_wait(read(&key, Quorum::All))
-                .and_then(shown_in);
-            let checked = match &rest {
-                Some(rest) => self.check_key(world, &key, rest),
+            let converged = world
+                .submit_and_wait(read_request(&key, Quorum::All))
+                .and_then(parse_elements);
+            let checked = match &converged {
+                Some(converged) => self.check_key(world, &key, converged),
                 None => Err("the read has failed".to_owned()),
             };
-            if let Err(why) = checked {
+            if let Err(reason) = checked {
                 world
                     .violations
-                    .push(format!("key {key}: at rest {rest:?}: {why}"));
+                    .push(format!("key {key}: at rest {converged:?}: {reason}"));
             }
         }
         let done = self.log.count(Outcome::Ok);

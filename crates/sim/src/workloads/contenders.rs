@@ -1,5 +1,5 @@
-//! The clients of the profile `home-moves`. They ask nodes in all regions to put the same key if it
-//! is absent, a moment after each other. Meanwhile, operators move the home region and change `n`.
+//! The workload of the `home-moves` profile. Clients race to create the same key with put-if-absent
+//! through nodes in all regions, while operators move the home region and change `n`.
 //!
 //! No key may have a second winner (rule A9), no request may fail, and no winner may be lost.
 
@@ -9,7 +9,7 @@ use quorate_protocol::{Action, Condition, KeyWrite, Options, Rejection, Response
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-use super::creations::export;
+use super::creations::list_all_keys;
 use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::random::stream;
@@ -20,10 +20,10 @@ use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 12 << CALLER_BITS;
 const BUCKET_NAME: &str = "locks";
-/// When the clients begin, in microseconds. All nodes are connected by then.
+/// The clients' start time in microseconds. All nodes are connected by then.
 const BEGIN_US: u64 = 1_000_000;
 /// The mean time between two requests, in microseconds.
 const GAP_US: u64 = 30_000;
@@ -33,7 +33,7 @@ const CONTENDERS: usize = 4;
 /// The number of keys for which clients contend at the same time.
 const KEYS_AT_ONCE: usize = 3;
 
-/// The clients.
+/// Clients that race to create the same keys.
 pub(crate) struct ContentionWorkload {
     rng: ChaCha12Rng,
     log: Log<()>,
@@ -80,8 +80,10 @@ impl Workload for ContentionWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        let sent = self.log.responded(world.now, reply.caller, &reply.response);
-        let why = match reply.response {
+        let sent = self
+            .log
+            .record_response(world.now, reply.caller, &reply.response);
+        let problem = match reply.response {
             Response::Keys(_) if self.won.insert(sent.key.clone()) => {
                 world.count(REQUESTS_SUCCEEDED);
                 return;
@@ -93,7 +95,7 @@ impl Workload for ContentionWorkload {
             other => format!("has failed: {other:?}"),
         };
         world.violations.push(format!(
-            "key {}: the put at node {} from {} to {} {why}",
+            "key {}: the put at node {} from {} to {} {problem}",
             sent.key, reply.node, sent.start, world.now
         ));
     }
@@ -103,16 +105,17 @@ impl Workload for ContentionWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let keys = self.won.iter();
-        keys.map(|key| (BUCKET_NAME.to_owned(), key.clone()))
+        self.won
+            .iter()
+            .map(|key| (BUCKET_NAME.to_owned(), key.clone()))
             .collect()
     }
 
     fn check(&mut self, world: &mut World) {
-        let found = BTreeSet::from_iter(export(world, BUCKET_NAME));
+        let found: BTreeSet<_> = list_all_keys(world, BUCKET_NAME).into_iter().collect();
         for key in found.symmetric_difference(&self.won) {
-            let why = format!("key {key}: it has a winner or a value at rest, but not both");
-            world.violations.push(why);
+            let violation = format!("key {key}: it has a winner or a value at rest, but not both");
+            world.violations.push(violation);
         }
     }
 }

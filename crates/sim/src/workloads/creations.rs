@@ -1,7 +1,7 @@
-//! A client whose puts race with creations of their buckets, with different kinds and placements.
+//! A client whose puts race with bucket creations of different kinds and placements.
 //!
-//! It drops nothing, and puts each key once. After convergence, every acknowledged put must be in
-//! its bucket, or in an earlier incarnation of it (a superseded generation) that the status names.
+//! The client never drops a bucket, and puts each key once. After convergence, every acknowledged
+//! put must be in its bucket, or in a superseded generation listed in the cluster status.
 //!
 //! It also races explicit and automatic creations of Redis databases. The explicit one must win.
 
@@ -17,33 +17,34 @@ use rand_chacha::ChaCha12Rng;
 
 use super::log::Log;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, reading, set_bucket, write_one};
+use crate::requests::{draw_timeout_ms, read_options, set_bucket, write_one};
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 13 << CALLER_BITS;
 const BUCKETS: usize = 3;
 /// The number of requests for each bucket. The first ones are creations.
 const REQUESTS: usize = 12;
 
-/// The client. Its log has the bucket of each request.
+/// The bucket creation client. Its log records the bucket of each request.
 pub(crate) struct BucketCreationWorkload {
     rng: ChaCha12Rng,
     copies: u8,
     log: Log<String>,
-    /// The number of requests so far, without those for Redis databases.
+    /// The number of requests sent, excluding those for Redis databases.
     steps: usize,
-    /// The positions in the log of the explicit creations of Redis databases.
+    /// The log indexes of the explicit Redis database creations.
     explicit: Vec<usize>,
 }
 
 impl BucketCreationWorkload {
-    /// Creates the client, if the seed has it.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64, copies: u8) -> Option<Self> {
-        let (mut rng, log) = (stream(seed, 23), Log::new(CALLERS));
+        let mut rng = stream(seed, 23);
+        let log = Log::new(CALLERS);
         rng.random_bool(0.2).then_some(BucketCreationWorkload {
             rng,
             copies,
@@ -53,7 +54,7 @@ impl BucketCreationWorkload {
         })
     }
 
-    fn properties(&mut self) -> PropertyChanges {
+    fn draw_properties(&mut self) -> PropertyChanges {
         PropertyChanges {
             kind: self.rng.random_bool(0.5).then_some(BucketKind::Lww),
             n: self.rng.random_bool(0.2).then_some(self.copies + 1),
@@ -92,18 +93,16 @@ impl BucketCreationWorkload {
 
     /// Checks that no automatic creation has overridden an explicit one, which sets `w`.
     fn check_databases(&self, world: &mut World) {
-        let nodes = world
-            .cluster
-            .hosts
-            .iter()
-            .filter_map(|host| host.node.as_ref());
-        let entries = Vec::from_iter(nodes.flat_map(|node| node.inspect().buckets()));
-        for creation in self.explicit.iter().map(|at| &self.log.sent[*at]) {
+        let nodes = world.cluster.running();
+        let entries: Vec<_> = nodes.flat_map(|node| node.inspect().buckets()).collect();
+        for creation in self.explicit.iter().map(|index| &self.log.sent[*index]) {
             let latest = entries.iter().filter(|e| e.name == creation.op).max();
             let properties = latest.and_then(|entry| entry.current_properties());
             let has_won = properties.is_some_and(|properties| properties.w.is_some());
             let mut superseded = latest.iter().flat_map(|entry| entry.superseded_in_use());
-            if !has_won && (creation.is_done() || superseded.any(|(_, used)| used.is_some())) {
+            if !has_won
+                && (creation.is_acknowledged() || superseded.any(|(_, used)| used.is_some()))
+            {
                 world.violations.push(format!(
                     "the explicit creation of {} is overridden: {latest:?}",
                     creation.op
@@ -113,16 +112,17 @@ impl BucketCreationWorkload {
     }
 }
 
-/// The keys of a bucket or of a superseded generation, as an export reads them.
-pub(crate) fn export(world: &mut World, name: &str) -> Vec<String> {
-    let (mut keys, mut after) = (Vec::new(), None);
+/// Lists all keys of a bucket or superseded generation, the way an export does.
+pub(crate) fn list_all_keys(world: &mut World, name: &str) -> Vec<String> {
+    let mut keys = Vec::new();
+    let mut after = None;
     loop {
         let response = world.submit_and_wait(Request::List(ListRequest {
             bucket: name.to_owned(),
             after,
             limit: 100,
             values: true,
-            options: reading(Quorum::Majority),
+            options: read_options(Quorum::Majority),
             ..ListRequest::default()
         }));
         let Some(Response::Listed(page)) = response else {
@@ -149,21 +149,24 @@ impl Workload for BucketCreationWorkload {
         if world.healing || sent == BUCKETS * REQUESTS {
             return;
         }
-        let (bucket, step) = (format!("race-{}", sent / REQUESTS), sent % REQUESTS);
+        let bucket = format!("race-{}", sent / REQUESTS);
+        let step = sent % REQUESTS;
         self.steps += 1;
         // In `updates`, only the operator may create a Redis bucket.
         if step.is_multiple_of(REQUESTS / 2) && !world.profile.updates {
             self.race_for_database(world);
         }
         let (key, request) = if step < 2 || step == REQUESTS / 2 {
-            (String::new(), set_bucket(&bucket, self.properties()))
+            (String::new(), set_bucket(&bucket, self.draw_properties()))
         } else {
             let key = format!("key-{sent}");
-            let (value, lifetime) = (Value::new(vec![b'v']), None);
             let put = KeyWrite::new(
                 &bucket,
                 &key,
-                Action::Put(vec![NewValue { value, lifetime }]),
+                Action::Put(vec![NewValue {
+                    value: Value::new(vec![b'v']),
+                    lifetime: None,
+                }]),
             );
             (key, write_one(put, Options::default()))
         };
@@ -179,7 +182,8 @@ impl Workload for BucketCreationWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        self.log.responded(world.now, reply.caller, &reply.response);
+        self.log
+            .record_response(world.now, reply.caller, &reply.response);
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
@@ -204,18 +208,27 @@ impl Workload for BucketCreationWorkload {
                 .violations
                 .push("at rest, there is no status".to_owned());
         };
-        let named = status.nodes.iter().flat_map(|node| &node.superseded);
-        let mut buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
+        let mut buckets: BTreeSet<_> = self.log.sent.iter().map(|sent| sent.op.as_str()).collect();
         buckets.retain(|bucket| !is_redis_database(bucket));
-        let named = named.filter(|name| buckets.contains(SupersededGenerations::bucket_of(name)));
-        let named = BTreeSet::from_iter(named);
-        let superseded = Vec::from_iter(named.iter().flat_map(|name| export(world, name)));
-        let current = Vec::from_iter(buckets.iter().flat_map(|name| export(world, name)));
+        let generations: BTreeSet<_> = status
+            .nodes
+            .iter()
+            .flat_map(|node| &node.superseded)
+            .filter(|name| buckets.contains(SupersededGenerations::bucket_of(name)))
+            .collect();
+        let superseded: Vec<_> = generations
+            .iter()
+            .flat_map(|name| list_all_keys(world, name))
+            .collect();
+        let current: Vec<_> = buckets
+            .iter()
+            .flat_map(|name| list_all_keys(world, name))
+            .collect();
         for put in self
             .log
             .sent
             .iter()
-            .filter(|s| s.is_done() && !s.key.is_empty())
+            .filter(|s| s.is_acknowledged() && !s.key.is_empty())
         {
             if superseded.contains(&put.key) {
                 world.count("put in a superseded generation");

@@ -24,24 +24,25 @@ use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 12 << CALLER_BITS;
 const BUCKETS: [&str; 2] = ["eventual", "linearizable"];
 /// The time between two steps of the script, in microseconds.
 const STEP_US: u64 = 100_000;
-/// The steps in which the bucket is created, the clients begin, the fault begins, a wrong clock is
-/// corrected, requests must begin to succeed, and the clients end.
+/// The script's timeline, in steps: bucket creation, client start, fault injection, correction of a
+/// wrong clock, the recovery deadline, and client stop.
 const CREATE: usize = 10;
 const BEGIN: usize = 20;
 const FAULT: usize = 40;
 const CORRECTION: usize = FAULT + 30;
 const RECOVERED: usize = FAULT + 100;
 const END: usize = RECOVERED + 40;
-/// The lifetime of the values. It is half of the error of a fast clock.
+/// The TTL of the values, which is half the error of a fast clock.
 const TTL_MS: u64 = 600_000;
 const LEASE_MS: u32 = 4_000;
-/// How many of the 20 checked linearizable puts may fail while a link is cut. A duel ends after a
-/// number of terms, so on a quiet vnode it can last beyond any fixed time.
+/// How many of the 20 checked linearizable puts may fail while a link is cut. Duelling proposers
+/// stop after a number of terms, not after a timeout, so on an idle vnode a duel can outlast any
+/// fixed deadline.
 const DUEL_FAILURES_MAX: u32 = 4;
 const LOCK_KEY: &str = "lock";
 const TTL_KEY: &str = "ttl";
@@ -159,7 +160,8 @@ impl RecoveryWorkload {
     }
 }
 
-/// Whether a local quorum is unavailable in a region with two replicas, which needs their link.
+/// Whether a request was rejected for lack of a local quorum in a region with two replicas. Such a
+/// quorum needs the link between them.
 fn lacks_second_replica(response: &Response) -> bool {
     let Response::Rejected(Rejection::Unavailable { regions, .. }) = response else {
         return false;
@@ -206,12 +208,13 @@ impl Workload for RecoveryWorkload {
             ..
         }: NodeResponse,
     ) {
-        let sent = self.log.responded(world.now, caller, &response);
+        let sent = self.log.record_response(world.now, caller, &response);
         if let (Op::Lock { is_rival }, Response::Lock(outcome)) = (sent.op, &response) {
             self.rival_has_lock |= is_rival && matches!(outcome, LockOutcome::Acquired { .. });
             return world.count(REQUESTS_SUCCEEDED);
         }
-        if !world.network.is_whole() && matches!(sent.op, Op::Put { must_succeed: true }) {
+        if !world.network.is_fully_connected() && matches!(sent.op, Op::Put { must_succeed: true })
+        {
             let is_linearizable = sent.key.starts_with(BUCKETS[1]);
             if !is_linearizable && lacks_second_replica(&response) {
                 return;

@@ -1,13 +1,12 @@
-//! Values that expire in buckets of the kinds `counter`, `set` and `lww`.
+//! Expiring values in `counter`, `set` and `lww` buckets.
 //!
-//! A third of the seeds have this workload. A single client sends requests without waiting for the
-//! responses:
+//! Runs in a third of the seeds, with a single open-loop client:
 //!
-//! - It increments counters that live for a second, like rate limiters. A counter must never show
-//!   an increment that is older than that.
-//! - It changes and deletes sets, other counters and `lww` values, and changes their expiry times.
-//!   What was written to stay, or was extended to years, must still be there at the end. Everything
-//!   else must be gone.
+//! - It increments counters with a one-second TTL, like rate limiters. A counter must never include
+//!   an older increment.
+//! - It updates and deletes sets, other counters and `lww` values, and changes their expiry times.
+//!   Values written without a TTL, or extended to years, must still exist at the end. All others
+//!   must have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,33 +21,34 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::{CREATE_US, age_ms, is_long_over};
+use super::{CREATE_US, age_ms, has_definitely_expired};
 use crate::clients::{SKEW_US, YEARS_MS};
 use crate::history::Outcome;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, set_bucket, write_one};
+use crate::requests::{draw_timeout_ms, properties_with_kind, set_bucket, write_one};
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Observation, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 1 << 46;
 const KINDS: [BucketKind; 3] = [BucketKind::Counter, BucketKind::Set, BucketKind::Lww];
-/// The beginning of the keys of the counters that limit a rate.
+/// The key prefix of the rate limiter counters.
 const LIMITER: &str = "limiter-";
-/// The time to live of a value that expires while the seed runs, in milliseconds.
+/// The TTL of values that expire during the run, in milliseconds.
 const TTL_MS: u64 = 1_000;
-/// How long the client uses a key, in microseconds.
+/// How long the client uses a key before moving to the next, in microseconds.
 const KEY_US: u64 = 8_000_000;
-/// How long the client continues after the faults, in microseconds.
+/// How long the client keeps running after the faults end, in microseconds.
 const AFTER_FAULTS_US: u64 = 10_000_000;
-/// The same two times in a long seed. Nodes also keep expired values for so long in such a seed.
+/// The basis for both durations above in a long run. It is also how long nodes retain expired
+/// values in such a run.
 pub(crate) const LONG_US: u64 = 3_600_000_000;
 
-/// Whether the client uses the same keys for an hour in this seed. So records that grow with each
-/// value that has expired become large.
-pub(crate) fn is_long(seed: u64) -> bool {
+/// Whether this seed is a long run, in which the client uses the same keys for an hour. This
+/// exposes records that grow with every expired value.
+pub(crate) fn is_long_run(seed: u64) -> bool {
     seed % 200 == 17
 }
 
@@ -56,8 +56,8 @@ pub(crate) fn is_long(seed: u64) -> bool {
 #[derive(Debug, Default)]
 struct Op {
     kind: BucketKind,
-    /// The element or the text that it writes, or the id of an increment. `None` if it changes the
-    /// expiry time or deletes the value.
+    /// The element or text written, or the id of an increment. `None` for an expiry change or a
+    /// delete.
     adds: Option<String>,
     /// Whether it deletes the value.
     deletes: bool,
@@ -66,15 +66,15 @@ struct Op {
     shown: Option<Value>,
 }
 
-/// The client of values that expire.
+/// The client that writes expiring values.
 pub(crate) struct ExpiryWorkload {
     rng: ChaCha12Rng,
     sloppy: bool,
     /// The mean time between two requests, in microseconds.
     gap_us: u64,
-    /// How long the client uses a key, in microseconds.
+    /// How long the client uses a key before moving to the next, in microseconds.
     key_us: u64,
-    /// How long the client continues after the faults, in microseconds.
+    /// How long the client keeps running after the faults end, in microseconds.
     after_faults_us: u64,
     log: Log<Op>,
     /// The highest timestamp that nodes have replicated for each `lww` key. The dot breaks ties.
@@ -87,8 +87,8 @@ fn bucket_of(kind: BucketKind) -> String {
     format!("expiring-{kind}")
 }
 
-/// The value in a response, and when it expires. `None` if there is no value.
-fn shown(response: &Response) -> Option<(Value, Option<u64>)> {
+/// Returns the value in a response and its expiry time, or `None` if there is no value.
+fn value_and_expiry(response: &Response) -> Option<(Value, Option<u64>)> {
     let Ok(KeyResponse::Found(content)) = response.clone().of_key() else {
         return None;
     };
@@ -103,10 +103,10 @@ fn shown(response: &Response) -> Option<(Value, Option<u64>)> {
 }
 
 impl ExpiryWorkload {
-    /// Creates the client, if the seed has this workload.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 2);
-        let is_long = is_long(seed);
+        let is_long = is_long_run(seed);
         (rng.random_bool(1.0 / 3.0) || is_long).then(|| ExpiryWorkload {
             sloppy: rng.random_bool(0.3),
             gap_us: if is_long {
@@ -123,28 +123,32 @@ impl ExpiryWorkload {
         })
     }
 
-    /// The keys that were written, with the kinds of their buckets.
-    fn written(&self) -> BTreeSet<(BucketKind, String)> {
-        let sent = self.log.sent.iter().filter(|sent| !sent.key.is_empty());
-        sent.map(|sent| (sent.op.kind, sent.key.clone())).collect()
+    /// Returns the written keys, each with its bucket kind.
+    fn written_keys(&self) -> BTreeSet<(BucketKind, String)> {
+        self.log
+            .sent
+            .iter()
+            .filter(|sent| !sent.key.is_empty())
+            .map(|sent| (sent.op.kind, sent.key.clone()))
+            .collect()
     }
 
-    /// A request that creates a bucket, if one is missing.
-    fn create(&self) -> Option<(String, Op, Request)> {
+    /// Returns a request that creates the first missing bucket, if any.
+    fn bucket_creation(&self) -> Option<(String, Op, Request)> {
         let is_created = |kind| {
             self.log
-                .on("")
-                .any(|sent| sent.op.kind == kind && sent.is_done())
+                .for_key("")
+                .any(|sent| sent.op.kind == kind && sent.is_acknowledged())
         };
         let kind = KINDS.into_iter().find(|kind| !is_created(*kind))?;
-        let request = set_bucket(bucket_of(kind), of_kind(kind));
+        let request = set_bucket(bucket_of(kind), properties_with_kind(kind));
         Some((String::new(), Op::new(kind), request))
     }
 
-    /// Draws the next request.
-    fn next(&mut self, now: u64) -> (String, Op, Request) {
+    fn draw_request(&mut self, now: u64) -> (String, Op, Request) {
         let rng = &mut self.rng;
-        let (number, id) = (now / self.key_us, self.log.sent.len());
+        let number = now / self.key_us;
+        let id = self.log.sent.len();
         let may_last = number % 2 == 1;
         let kind = KINDS[rng.random_range(0..3)];
         let mut options = Options {
@@ -152,62 +156,64 @@ impl ExpiryWorkload {
             return_body: true,
             ..Options::default()
         };
-        let (key, mut op) = (format!("{kind}-{number}"), Op::new(kind));
+        let key = format!("{kind}-{number}");
+        let mut op = Op::new(kind);
         let text = format!("v{id}");
         if kind == BucketKind::Counter && !may_last {
             op.adds = Some(text);
-            let action = add(&op, ExpirySpec::MsIfNew(TTL_MS));
-            return write(format!("{LIMITER}{number}"), op, action, options);
+            let action = add_action(&op, ExpirySpec::MsIfNew(TTL_MS));
+            return write_request(format!("{LIMITER}{number}"), op, action, options);
         }
-        // Most deletes come early, so that much happens to the next value of the key.
+        // Most deletes happen early, so that the key's next value receives many operations.
         let is_early = now % self.key_us < KEY_US / 4;
         op.deletes = rng.random_bool(if is_early { 0.1 } else { 0.005 });
         if op.deletes {
-            return write(key, op, Action::Delete, options);
+            return write_request(key, op, Action::Delete, options);
         }
         op.lasts = may_last && rng.random_bool(0.1);
-        // An extension may be lost after two newer values. So if a value may last, there is time
-        // for one newer value, and not for two.
+        // An extension may be lost once two newer values exist. For keys that may be extended, the
+        // TTL is therefore long enough for one newer value, but not for two.
         let ttl_ms = if may_last {
             rng.random_range(7 * TTL_MS..9 * TTL_MS)
         } else {
             rng.random_range(TTL_MS..3 * TTL_MS)
         };
         if rng.random_bool(0.5) {
-            // A node that is cut off can do this alone.
-            let alone = rng.random_bool(0.5).then_some(Quorum::Count(1));
-            (options.r, options.w) = (alone, alone);
+            // With a quorum of one, an isolated node can apply the change.
+            let quorum = rng.random_bool(0.5).then_some(Quorum::Count(1));
+            options.r = quorum;
+            options.w = quorum;
             let ms = if op.lasts { YEARS_MS } else { ttl_ms };
-            let lifetime = if may_last || rng.random_bool(0.5) {
+            let expiry = if may_last || rng.random_bool(0.5) {
                 ExpirySpec::MsAtLeast(ms)
             } else {
                 ExpirySpec::Ms(ms)
             };
-            return write(key, op, Action::Expire(lifetime), options);
+            return write_request(key, op, Action::Expire(expiry), options);
         }
         op.adds = Some(text);
-        let lifetime = match (op.lasts, rng.random_bool(0.5)) {
+        let expiry = match (op.lasts, rng.random_bool(0.5)) {
             (true, _) => ExpirySpec::Unlimited,
             (false, true) => ExpirySpec::MsIfNew(ttl_ms),
             (false, false) => ExpirySpec::MsAtLeast(ttl_ms),
         };
-        let action = add(&op, lifetime);
-        write(key, op, action, options)
+        let action = add_action(&op, expiry);
+        write_request(key, op, action, options)
     }
 
-    /// Checks the responses to the increments of a limiter. When the first increment sets the
-    /// expiry time, and when a node compares it with its own clock, the clock may be wrong.
-    fn check_limiter(&self, key: &str, found: &mut Vec<String>) {
-        for sent in self.log.on(key) {
+    /// Checks that a rate limiter never counts expired increments. Clock skew applies twice: when
+    /// the first increment sets the expiry time, and when a node compares it with its own clock.
+    fn check_limiter(&self, key: &str, violations: &mut Vec<String>) {
+        for sent in self.log.for_key(key) {
             let Some(Value::Counter(count)) = sent.op.shown else {
                 continue;
             };
-            let counts = |other: &&LoggedRequest<Op>| {
+            let may_be_counted = |other: &&LoggedRequest<Op>| {
                 other.start <= sent.end && other.end + TTL_MS * 1_000 + 2 * SKEW_US >= sent.start
             };
-            let possible = self.log.on(key).filter(counts).count();
+            let possible = self.log.for_key(key).filter(may_be_counted).count();
             if count > possible as i128 {
-                found.push(format!(
+                violations.push(format!(
                     "{key} shows {count} at {}, but there were only {possible} increments since it \
                      must have expired",
                     sent.end
@@ -216,19 +222,19 @@ impl ExpiryWorkload {
         }
     }
 
-    /// Checks the value that a key has at rest. `is_kept` says whether no disk lost data.
-    fn check_value(&self, key: &str, value: Option<&Value>, is_kept: bool) -> Option<String> {
-        let sent = || self.log.on(key);
+    /// Checks a key's value after convergence. `no_data_loss` is true if no disk lost data.
+    fn check_value(&self, key: &str, value: Option<&Value>, no_data_loss: bool) -> Option<String> {
+        let sent = || self.log.for_key(key);
         if value.is_some() && !sent().any(|sent| sent.op.lasts) {
             return Some(format!(
                 "key {key}: at rest it shows {value:?}, which has expired"
             ));
         }
-        if !is_kept {
+        if !no_data_loss {
             return None;
         }
-        let done = || sent().filter(|sent| sent.is_done());
-        let touches: Vec<_> = done()
+        let done = || sent().filter(|sent| sent.is_acknowledged());
+        let extensions: Vec<_> = done()
             .filter(|s| s.op.lasts && s.op.adds.is_none())
             .collect();
         let mut increments = 0;
@@ -247,19 +253,19 @@ impl ExpiryWorkload {
                 BucketKind::Lww => is_later(other) && (other.op.deletes || other.op.adds.is_some()),
                 _ => is_later(other) && other.op.deletes,
             });
-            let was_extended = |touch: &&LoggedRequest<Op>| {
-                write.end < touch.start && has(touch.op.shown.as_ref(), text)
+            let was_extended = |extension: &&LoggedRequest<Op>| {
+                write.end < extension.start && contains_text(extension.op.shown.as_ref(), text)
             };
-            let must_be_there = write.op.lasts || touches.iter().any(was_extended);
-            if !must_be_there || may_be_replaced {
+            let must_exist = write.op.lasts || extensions.iter().any(was_extended);
+            if !must_exist || may_be_replaced {
                 continue;
             }
             increments += i128::from(write.op.kind == BucketKind::Counter);
-            let is_there = match value {
+            let exists = match value {
                 Some(Value::Counter(count)) => *count >= increments,
-                value => has(value, text),
+                value => contains_text(value, text),
             };
-            if !is_there {
+            if !exists {
                 return Some(format!(
                     "key {key}: at rest it shows {value:?}. But {text} was written from {} to {}, \
                      and to stay for years",
@@ -272,7 +278,7 @@ impl ExpiryWorkload {
 }
 
 /// Whether a value contains this element or text.
-fn has(value: Option<&Value>, text: &str) -> bool {
+fn contains_text(value: Option<&Value>, text: &str) -> bool {
     match value {
         Some(Value::Set(elements)) => elements.contains(text),
         Some(Value::Register(register)) => register == text,
@@ -289,13 +295,17 @@ impl Op {
     }
 }
 
-/// Adds an element or one to a set or counter, or puts a text.
-fn add(op: &Op, lifetime: ExpirySpec) -> Action {
-    let (text, lifetime) = (op.adds.clone().unwrap_or_default(), Some(lifetime));
+/// Builds the action for `op`: a set addition, an increment by one, or an `lww` put.
+fn add_action(op: &Op, expiry: ExpirySpec) -> Action {
+    let text = op.adds.clone().unwrap_or_default();
+    let expiry = Some(expiry);
     let operation = match op.kind {
         BucketKind::Lww => {
             let value = quorate_protocol::Value::new(text);
-            return Action::Put(vec![NewValue { value, lifetime }]);
+            return Action::Put(vec![NewValue {
+                value,
+                lifetime: expiry,
+            }]);
         }
         BucketKind::Counter => Operation::Increment(1),
         _ => Operation::Change {
@@ -307,11 +317,11 @@ fn add(op: &Op, lifetime: ExpirySpec) -> Action {
         operations: vec![operation.encode()],
         op_id: op.adds.clone(),
         retry: false,
-        lifetime,
+        lifetime: expiry,
     })
 }
 
-fn write(key: String, op: Op, action: Action, options: Options) -> (String, Op, Request) {
+fn write_request(key: String, op: Op, action: Action, options: Options) -> (String, Op, Request) {
     let request = write_one(KeyWrite::new(bucket_of(op.kind), &key, action), options);
     (key, op, request)
 }
@@ -326,10 +336,12 @@ impl Workload for ExpiryWorkload {
             .fault_log
             .clocks_right_from
             .saturating_add(self.after_faults_us);
-        if world.now > end || world.stats.has_read_too_much() {
+        if world.now > end || world.stats.exceeds_read_limit() {
             return;
         }
-        let (key, op, request) = self.create().unwrap_or_else(|| self.next(world.now));
+        let (key, op, request) = self
+            .bucket_creation()
+            .unwrap_or_else(|| self.draw_request(world.now));
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
         let gap = self.rng.random_range(0..2 * self.gap_us);
@@ -339,10 +351,10 @@ impl Workload for ExpiryWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
-        let found = shown(&responded.response);
+        let found = value_and_expiry(&responded.response);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
         let late_ms = world.scope.late_us / 1_000 + age_ms(world, responded.written_at);
-        if is_long_over(world, expires_ms, late_ms) {
+        if has_definitely_expired(world, expires_ms, late_ms) {
             world.violations.push(format!(
                 "node {} showed {found:?} at {}, when it had expired",
                 responded.node, world.now
@@ -350,7 +362,7 @@ impl Workload for ExpiryWorkload {
         }
         let sent = self
             .log
-            .responded(world.now, responded.caller, &responded.response);
+            .record_response(world.now, responded.caller, &responded.response);
         sent.op.shown = found.map(|(value, _)| value);
     }
 
@@ -366,10 +378,8 @@ impl Workload for ExpiryWorkload {
             let Ok(Some(write)) = record.and_then(|record| lww::latest(&record)) else {
                 continue;
             };
-            let (key, rank) = (
-                (change.bucket, change.key.clone()),
-                (write.timestamp, write.dot),
-            );
+            let key = (change.bucket, change.key.clone());
+            let rank = (write.timestamp, write.dot);
             let highest = self.highest.entry(key).or_insert(rank);
             if rank >= *highest {
                 *highest = rank;
@@ -384,24 +394,30 @@ impl Workload for ExpiryWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let keys = self.written().into_iter();
-        keys.map(|(kind, key)| (bucket_of(kind), key)).collect()
+        self.written_keys()
+            .into_iter()
+            .map(|(kind, key)| (bucket_of(kind), key))
+            .collect()
     }
 
     fn check(&mut self, world: &mut World) {
-        if world.fault_log.has_lost_track() {
+        if world.fault_log.has_unpredictable_values() {
             return;
         }
         for (bucket, key) in self.keys() {
             let response = world.read_at_rest(&bucket, &key);
-            let value = response.as_ref().and_then(shown).map(|(value, _)| value);
-            let (is_kept, found) = (world.keeps_all_data(), &mut world.violations);
+            let value = response
+                .as_ref()
+                .and_then(value_and_expiry)
+                .map(|(value, _)| value);
+            let no_data_loss = world.has_kept_all_data();
+            let violations = &mut world.violations;
             if value.is_none() && response != Some(KeyResponse::Absent.into()) {
-                found.push(format!("key {key}: at rest, a read gave {response:?}"));
+                violations.push(format!("key {key}: at rest, a read gave {response:?}"));
             }
-            found.extend(self.check_value(&key, value.as_ref(), is_kept));
+            violations.extend(self.check_value(&key, value.as_ref(), no_data_loss));
             if key.starts_with(LIMITER) {
-                self.check_limiter(&key, found);
+                self.check_limiter(&key, violations);
             }
         }
         let counts = &mut world.stats.counts;

@@ -1,7 +1,7 @@
-//! An open-loop client that overloads the cluster, in the profile `overload`.
+//! An open-loop client that overloads the cluster in the `overload` profile. It checks that:
 //!
 //! - At five times the capacity, goodput stays up, and served requests stay fast.
-//! - Background work that can wait gets about one percent of the time meanwhile.
+//! - During the overload, deferrable background work gets about one percent of the time.
 //! - The cluster recovers by itself after the overload, and after a stall of one node. As in
 //!   every profile, no background work is left at the end.
 //!
@@ -25,25 +25,26 @@ use crate::world::rpc::{CALLER_BITS, NodeResponse};
 const CALLERS: u64 = 9 << CALLER_BITS;
 const BUCKET: &str = "flood";
 const KEYS: u64 = 300;
-/// The puts in a second that keep the CPUs of three nodes busy in the cost model. Each put is one
-/// request on each node, and has two acknowledgements.
+/// The puts per second that saturate the CPUs of three nodes in the cost model. Each put costs one
+/// request on each node, plus two acknowledgements.
 const CAPACITY: u64 = 3_000;
-/// The seconds with five times the capacity. All others have a quarter of it.
+/// The seconds during which the load is five times the capacity. Otherwise it is a quarter of the
+/// capacity.
 const OVERLOAD: Range<usize> = 2..12;
 /// One node stalls during these seconds.
 const STALL: Range<usize> = 16..18;
 const SECONDS: usize = 23;
 /// A put counts as goodput if it succeeds within this time.
 const LATENCY_US_MAX: u64 = 200_000;
-/// The time of deferred background work, in thousandths of the time of the nodes.
+/// The expected share of node time spent on deferrable background work, in thousandths.
 const DEFERRED_PERMILLE: Range<u64> = 5..15;
 
 #[derive(Default)]
 pub(crate) struct OverloadWorkload {
     sent_at: Vec<u64>,
-    /// For each second: the puts that were sent, and how many of them were goodput.
+    /// Per second: the number of puts sent, and the number that counted as goodput.
     puts: [(u64, u64); SECONDS],
-    /// The time that deferrable work had got on all nodes, at the start of each second.
+    /// The cumulative time spent on deferrable work across all nodes, at the start of each second.
     background: Vec<Duration>,
 }
 
@@ -73,17 +74,15 @@ impl Workload for OverloadWorkload {
         }
         let node = world.rng.random_range(0..world.cluster.hosts.len());
         if second == self.background.len() {
-            let nodes = || {
-                world
-                    .cluster
-                    .hosts
-                    .iter()
-                    .filter_map(|host| host.node.as_ref())
-            };
-            let time_of = |class| nodes().map(move |node| node.background_time(class));
-            let classes = WorkClass::ALL.into_iter().map(|(class, _)| class);
-            let deferrable = classes.filter(|class| class.is_deferrable());
-            self.background.push(deferrable.flat_map(time_of).sum());
+            let mut total = Duration::ZERO;
+            for (class, _) in WorkClass::ALL {
+                if class.is_deferrable() {
+                    for node in world.cluster.running() {
+                        total += node.background_time(class);
+                    }
+                }
+            }
+            self.background.push(total);
             if second == STALL.start && !world.profile.faults {
                 world.pause(node, STALL.len() as u64 * 1_000_000);
             }
@@ -126,24 +125,29 @@ impl Workload for OverloadWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        let mut require = |holds: bool, what: &str| {
+        let mut require = |holds: bool, problem: &str| {
             if !holds {
                 let puts = self.puts;
-                world
-                    .violations
-                    .push(format!("{what}; sent and served in each second: {puts:?}"));
+                world.violations.push(format!(
+                    "{problem}; sent and served in each second: {puts:?}"
+                ));
             }
         };
-        let before_stall = (OVERLOAD.end + 2..STALL.start - 1).filter(|_| !world.profile.faults);
+        let before_stall = if world.profile.faults {
+            0..0
+        } else {
+            OVERLOAD.end + 2..STALL.start - 1
+        };
         let mut calm = before_stall.chain(STALL.end + 3..SECONDS);
         require(
-            calm.all(|at| self.puts[at].0 == self.puts[at].1),
+            calm.all(|second| self.puts[second].0 == self.puts[second].1),
             "the cluster has not recovered",
         );
         if world.profile.faults {
             return;
         }
-        // The requests of the first moments are all admitted, and the next ones wait behind them.
+        // Skip the start of the overload, when all requests are admitted and later ones queue
+        // behind them.
         let steady = OVERLOAD.start + 3..OVERLOAD.end;
         let goodput: u64 = self.puts[steady.clone()].iter().map(|puts| puts.1).sum();
         require(

@@ -1,16 +1,17 @@
-//! A client that creates buckets in several keyspaces, while operators alter them. It puts
-//! new keys into its buckets. It runs only in seeds that lose no disk, because a set may have a
+//! A client that creates buckets in several keyspaces and puts new keys into them, while operators
+//! alter the keyspaces. It runs only in seeds that lose no disk, because a keyspace may have a
 //! single replica.
 //!
-//! - A new bucket has the replication that the client has asked for (rule A4).
+//! - A new bucket has the requested replication (rule A4).
 //! - No node applies an alteration that makes the quorum of a bucket impossible (rule A6).
-//! - At rest, descriptions show the present replication (rule A3), and no acknowledged put is lost.
+//! - After convergence, bucket descriptions show the current replication (rule A3), and no
+//!   acknowledged put is lost.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Action, ApplyLayoutRequest, BucketAction, BucketDescription, BucketEntry, BucketRequest,
-    KeyWrite, Options, Principal, PropertyChanges, Quorum, Request, Response, Value,
+    Action, ApplyLayoutRequest, BucketAction, BucketDescription, BucketRequest, KeyWrite, Options,
+    Principal, PropertyChanges, Quorum, Request, Response, Value,
 };
 use quorate_ring::{Replication, ReplicationChange};
 use rand::Rng;
@@ -21,14 +22,14 @@ use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::profile::Mutant;
 use crate::random::stream;
-use crate::requests::{within, write_one};
+use crate::requests::{header_with_timeout, write_one};
 use crate::topology::{HOME, region_of};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 10 << CALLER_BITS;
 /// The time between two requests, in microseconds.
 const STEP_US: u64 = 250_000;
@@ -49,17 +50,17 @@ struct Bucket {
 /// A client operation.
 #[derive(Debug)]
 enum Op {
-    /// `version` is that of the latest layout that the asked node knew.
+    /// `version` is the latest layout version that the contacted node knew.
     Create {
         requested: Box<PropertyChanges>,
         version: u64,
     },
     Put(Bucket),
-    /// It leaves this bucket a single replica.
+    /// An alteration that would leave this bucket with a single replica.
     Shrink(Bucket),
 }
 
-/// The client.
+/// The client that creates buckets in several keyspaces.
 pub(crate) struct KeyspaceWorkload {
     rng: ChaCha12Rng,
     log: Log<Op>,
@@ -69,31 +70,31 @@ pub(crate) struct KeyspaceWorkload {
     puts: Vec<(Bucket, String)>,
 }
 
-/// The version of the latest layout that a node knows. 0 if it is down.
-fn version_at(world: &World, node: usize) -> u64 {
+/// Returns the latest layout version that a node knows, or 0 if it is down.
+fn layout_version_at(world: &World, node: usize) -> u64 {
     let node = world.cluster.hosts[node].node.as_ref();
     node.map_or(0, |node| node.layouts().newest().version())
 }
 
 impl Bucket {
     fn is_stored(&self, world: &World, key: &str) -> bool {
-        let mut nodes = world
-            .cluster
-            .hosts
-            .iter()
-            .filter_map(|host| host.node.as_ref());
+        let mut nodes = world.cluster.running();
         nodes.any(|node| {
             let stored = node.inspect().stored_in(&self.name, self.generation, key);
             stored.is_some()
         })
     }
 
-    /// A layout in which this bucket has one replica. `None` unless the node knows the bucket.
-    fn shrink(&self, world: &World, node: usize) -> Option<Request> {
+    /// Builds a layout request that leaves this bucket one replica. Returns `None` if the node does
+    /// not know the bucket.
+    fn shrink_request(&self, world: &World, node: usize) -> Option<Request> {
         let node = world.cluster.hosts[node].node.as_ref()?;
-        let is_own = |one: &BucketEntry| one.name == self.name && one.generation == self.generation;
-        let entry = node.inspect().buckets().into_iter().find(is_own)?;
-        let set = entry.properties?.keyspace(world.profile.copies).ok()?;
+        let entry = node
+            .inspect()
+            .buckets()
+            .into_iter()
+            .find(|entry| entry.name == self.name && entry.generation == self.generation)?;
+        let keyspace = entry.properties?.keyspace(world.profile.copies).ok()?;
         let to = Replication {
             n: 1,
             regions: Some(vec![HOME.to_owned()]),
@@ -107,13 +108,12 @@ impl Bucket {
             accept_loss: false,
             override_buckets: false,
             feature_level: None,
-            alterations: vec![ReplicationChange { keyspace: set, to }],
+            alterations: vec![ReplicationChange { keyspace, to }],
         })))
     }
 }
 
-/// Whether a new bucket has the replication that its client has asked for.
-fn is_as_asked(bucket: &BucketDescription, requested: &PropertyChanges) -> bool {
+fn has_requested_replication(bucket: &BucketDescription, requested: &PropertyChanges) -> bool {
     requested.n == Some(bucket.n)
         && (requested.regions.is_none() || requested.regions == bucket.regions)
 }
@@ -129,10 +129,12 @@ impl KeyspaceWorkload {
         }
     }
 
-    /// Draws from few replications, so that the client often asks for that of an altered set.
+    /// Draws from few replication settings, so that the client often requests those of an altered
+    /// keyspace.
     fn draw_properties(&mut self, world: &World) -> PropertyChanges {
-        let regions = 0..self.rng.random_range(1..=2);
-        let regions = regions.map(|node| region_of(node, world.profile.regions).to_owned());
+        let region_count = self.rng.random_range(1..=2);
+        let regions =
+            (0..region_count).map(|node| region_of(node, world.profile.regions).to_owned());
         PropertyChanges {
             n: Some(self.rng.random_range(1..=2)),
             regions: self.rng.random_bool(0.5).then(|| regions.collect()),
@@ -142,18 +144,21 @@ impl KeyspaceWorkload {
         }
     }
 
-    /// Draws a request to this node. It may use this name for a new bucket or a new key.
-    fn draw(&mut self, world: &World, node: usize, name: &str) -> Option<(Op, Request)> {
+    /// Draws a request for `node`. `name` is used for a new bucket or key.
+    fn draw_request(&mut self, world: &World, node: usize, name: &str) -> Option<(Op, Request)> {
         if self.creations < CREATIONS_MAX && self.rng.random_bool(0.15) {
             self.creations += 1;
-            let (requested, version) = (self.draw_properties(world), version_at(world, node));
-            let (bucket, action) = (name.to_owned(), BucketAction::Create(requested.clone()));
-            let (requested, request) = (Box::new(requested), BucketRequest { bucket, action });
+            let requested = self.draw_properties(world);
+            let version = layout_version_at(world, node);
+            let bucket = name.to_owned();
+            let action = BucketAction::Create(requested.clone());
+            let requested = Box::new(requested);
+            let request = BucketRequest { bucket, action };
             return Some((Op::Create { requested, version }, Request::Bucket(request)));
         }
         let bucket = self.buckets.choose(&mut self.rng)?.clone();
         if bucket.has_w && self.rng.random_bool(0.2) {
-            let request = bucket.shrink(world, node)?;
+            let request = bucket.shrink_request(world, node)?;
             return Some((Op::Shrink(bucket), request));
         }
         let put = KeyWrite::new(&bucket.name, name, Action::put(Value::new("v")));
@@ -162,19 +167,25 @@ impl KeyspaceWorkload {
 
     fn check_descriptions(world: &mut World) {
         let Some(Response::Buckets(mut buckets)) = world.submit_and_wait(Request::Buckets) else {
-            let why = "at rest, there is no list of the buckets".to_owned();
-            return world.violations.push(why);
+            let violation = "at rest, there is no list of the buckets".to_owned();
+            return world.violations.push(violation);
         };
-        for set in world.cluster.keyspaces() {
-            let present = world.cluster.settled_layout.replication(&set);
-            for bucket in buckets.iter_mut().filter(|b| b.keyspace_id == set.id()) {
+        for keyspace in world.cluster.keyspaces() {
+            let present = world.cluster.settled_layout.replication(&keyspace);
+            for bucket in buckets
+                .iter_mut()
+                .filter(|b| b.keyspace_id == keyspace.id())
+            {
                 if world.profile.mutant == Some(Mutant::DescribeInitialSet) {
-                    (bucket.n, bucket.regions) = (set.n, set.regions.clone());
+                    bucket.n = keyspace.n;
+                    bucket.regions.clone_from(&keyspace.regions);
                 }
-                let (n, regions, home) = (bucket.n, bucket.regions.clone(), bucket.home.clone());
+                let n = bucket.n;
+                let regions = bucket.regions.clone();
+                let home = bucket.home.clone();
                 if (Replication { n, regions, home }) != present {
-                    let why = format!("at rest, {bucket:?} does not show {present:?}");
-                    world.violations.push(why);
+                    let violation = format!("at rest, {bucket:?} does not show {present:?}");
+                    world.violations.push(violation);
                 }
             }
         }
@@ -194,9 +205,9 @@ impl Workload for KeyspaceWorkload {
         world.schedule(STEP_US, Event::Begin(CALLERS, client));
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let name = format!("new-{sent}");
-        if let Some((op, request)) = self.draw(world, node, &name) {
-            // The client is a tenant with quotas, except when it names a set.
-            let mut header = within(TIMEOUT_MS_MAX);
+        if let Some((op, request)) = self.draw_request(world, node, &name) {
+            // The client is a tenant with quotas, except when it names a keyspace.
+            let mut header = header_with_timeout(TIMEOUT_MS_MAX);
             if !matches!(&op, Op::Create { requested, .. } if requested.keyspace.is_some()) {
                 header.principals.push(Principal {
                     name: "tenant".to_owned(),
@@ -209,13 +220,17 @@ impl Workload for KeyspaceWorkload {
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        let sent = self
+            .log
+            .record_response(world.now, reply.caller, &reply.response);
         match (&sent.op, &reply.response) {
             (Op::Create { requested, version }, Response::Bucket(bucket)) => {
-                // A later layout may have altered the set of the bucket already.
-                if *version == version_at(world, reply.node) && !is_as_asked(bucket, requested) {
-                    let why = format!("a client asked for {requested:?}, and got {bucket:?}");
-                    world.violations.push(why);
+                // A later layout may already have altered the bucket's keyspace.
+                if *version == layout_version_at(world, reply.node)
+                    && !has_requested_replication(bucket, requested)
+                {
+                    let violation = format!("a client asked for {requested:?}, and got {bucket:?}");
+                    world.violations.push(violation);
                 }
                 world.count("set chosen");
                 self.buckets.push(Bucket {
@@ -237,8 +252,9 @@ impl Workload for KeyspaceWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let puts = self.puts.iter();
-        puts.map(|(bucket, key)| (bucket.name.clone(), key.clone()))
+        self.puts
+            .iter()
+            .map(|(bucket, key)| (bucket.name.clone(), key.clone()))
             .collect()
     }
 
@@ -247,8 +263,8 @@ impl Workload for KeyspaceWorkload {
         for (bucket, key) in &self.puts {
             if !bucket.is_stored(world, key) {
                 let name = &bucket.name;
-                let why = format!("the put of {key} in {name} was acknowledged, and is lost");
-                world.violations.push(why);
+                let violation = format!("the put of {key} in {name} was acknowledged, and is lost");
+                world.violations.push(violation);
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Point operations on sets, maps, and Redis hashes, sets and sorted sets with tens of items.
 //!
-//! Each element is added by only one request. A read must show it after its addition, and not after
-//! its removal. This holds at rest, and for all reads if quorums are strict and no disk loses data.
-//! Clients also overwrite one hot element, and set expiry times.
+//! Each element is added by exactly one request. A read must return it after its addition, but not
+//! after its removal. This holds after convergence, and for all reads if quorums are strict and no
+//! disk loses data. Clients also overwrite one hot element, and set expiry times.
 
 use std::collections::BTreeSet;
 
@@ -16,22 +16,23 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::redis::{command, is_healthy, write_to};
+use super::redis::{change_write, command, had_no_faults};
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
 use crate::profile::Profile;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, reading, set_bucket, write_one};
+use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
-/// The range of the [small collections](super::collections), which never run in the same seed.
+/// Shares its caller ids with the [small collections](super::collections), which never run in the
+/// same seed.
 const CALLERS: u64 = 7 << CALLER_BITS;
 const KEYS: usize = 3;
-/// The element that clients overwrite. They never remove it, so no removal ends a value.
+/// The element that clients overwrite. It is never removed, so removals never empty a collection.
 const HOT: &str = "hot";
 const SHORT_TTL_MS: u64 = 2_000;
 
@@ -48,7 +49,7 @@ enum Type {
 struct Collection {
     key: String,
     of: Type,
-    /// The time to live that some writes set.
+    /// The TTL that some writes set.
     ttl_ms: Option<u64>,
 }
 
@@ -83,17 +84,19 @@ impl Collection {
         format!("large-{}", self.kind())
     }
 
-    /// `id` becomes the value or the score of each element.
+    /// Builds an operation that adds `names`, each with `id` as its value or score.
     fn add(&self, names: &[String], id: usize) -> Operation {
         let pairs = names.join(&format!(" {id} "));
-        let assign = |name: &String| (field(name), Operation::Assign(id.to_string()));
         match self.of {
             Type::Set => Operation::Change {
                 add: names.to_vec(),
                 remove: Vec::new(),
             },
             Type::Map => Operation::Update {
-                update: names.iter().map(assign).collect(),
+                update: names
+                    .iter()
+                    .map(|name| (field(name), Operation::Assign(id.to_string())))
+                    .collect(),
                 remove: Vec::new(),
             },
             Type::Hash => command(&format!("HSET {pairs} {id}")),
@@ -121,12 +124,10 @@ impl Collection {
     fn write(&self, operation: Operation, ttl_ms: Option<u64>, options: Options) -> Request {
         let is_redis = self.kind() == BucketKind::Redis;
         let mut operations = vec![operation];
-        operations.extend(
-            ttl_ms
-                .filter(|_| is_redis)
-                .map(|ms| command(&format!("PEXPIRE {ms}"))),
-        );
-        let mut write = write_to(&self.bucket(), &self.key, &operations);
+        if is_redis && let Some(ms) = ttl_ms {
+            operations.push(command(&format!("PEXPIRE {ms}")));
+        }
+        let mut write = change_write(&self.bucket(), &self.key, &operations);
         if let Action::Change(change) = &mut write.action
             && !is_redis
         {
@@ -157,8 +158,9 @@ fn field(name: &str) -> quorate_crdt::Field {
     format!("{name}_register").parse().expect("a field")
 }
 
-/// The elements in the response to a read of `name`, or of all. `None` if it is no such response.
-fn shown_in(response: Response, name: Option<&str>) -> Option<BTreeSet<String>> {
+/// Returns the elements in the response to a read of `name`, or of the whole collection. Returns
+/// `None` for any other response.
+fn parse_elements(response: Response, name: Option<&str>) -> Option<BTreeSet<String>> {
     let text = |reply: &Reply| match reply {
         Reply::Bulk(text) => String::from_utf8(text.to_vec()).ok(),
         _ => None,
@@ -185,7 +187,7 @@ fn shown_in(response: Response, name: Option<&str>) -> Option<BTreeSet<String>> 
     }
 }
 
-fn is_zero(response: &Response) -> bool {
+fn is_zero_reply(response: &Response) -> bool {
     matches!(response.clone().of_key(), Ok(KeyResponse::Replies(replies))
         if Reply::decode(&replies).is_ok_and(|replies| replies == [Reply::Int(0)]))
 }
@@ -209,16 +211,18 @@ impl LargeCollectionWorkload {
             Type::RedisSet,
             Type::SortedSet,
         ];
-        let collections = Vec::from_iter((0..KEYS).map(|i| {
-            let of = types[rng.random_range(0..types.len())];
-            let ttl_ms =
-                [None, None, None, Some(YEARS_MS), Some(SHORT_TTL_MS)][rng.random_range(0..5)];
-            Collection {
-                key: format!("{of:?}-{i}"),
-                of,
-                ttl_ms,
-            }
-        }));
+        let collections: Vec<_> = (0..KEYS)
+            .map(|i| {
+                let of = types[rng.random_range(0..types.len())];
+                let ttl_ms =
+                    [None, None, None, Some(YEARS_MS), Some(SHORT_TTL_MS)][rng.random_range(0..5)];
+                Collection {
+                    key: format!("{of:?}-{i}"),
+                    of,
+                    ttl_ms,
+                }
+            })
+            .collect();
         LargeCollectionWorkload {
             collections,
             operations: rng.random_range(profile.operations.0..=profile.operations.1) as usize,
@@ -233,7 +237,7 @@ impl LargeCollectionWorkload {
         &'a self,
         key: &'a str,
     ) -> impl Iterator<Item = (&'a String, &'a LoggedRequest<Op>)> {
-        self.log.on(key).flat_map(|sent| {
+        self.log.for_key(key).flat_map(|sent| {
             let names: &[String] = match &sent.op.effect {
                 Effect::Add(names) => names,
                 _ => &[],
@@ -242,11 +246,15 @@ impl LargeCollectionWorkload {
         })
     }
 
-    fn next(&mut self, collection: &Collection) -> (Effect, Request) {
-        if !self.log.on(&collection.key).any(LoggedRequest::is_done) {
+    fn draw_request(&mut self, collection: &Collection) -> (Effect, Request) {
+        if !self
+            .log
+            .for_key(&collection.key)
+            .any(LoggedRequest::is_acknowledged)
+        {
             return (
                 Effect::CreateBucket,
-                set_bucket(collection.bucket(), of_kind(collection.kind())),
+                set_bucket(collection.bucket(), properties_with_kind(collection.kind())),
             );
         }
         let options = Options {
@@ -256,7 +264,10 @@ impl LargeCollectionWorkload {
         let id = self.log.sent.len();
         // Recent elements are the most likely ones to differ between replicas.
         let skipped = self.rng.random_range(0..8);
-        let names = Vec::from_iter(self.additions(&collection.key).map(|(name, _)| name));
+        let names: Vec<_> = self
+            .additions(&collection.key)
+            .map(|(name, _)| name)
+            .collect();
         let name = names
             .into_iter()
             .rev()
@@ -270,26 +281,30 @@ impl LargeCollectionWorkload {
                 return (Effect::Remove(name), request);
             }
             (name, choice @ 3..10) => {
-                let name = name.filter(|_| choice < 8 && collection.kind() == BucketKind::Redis);
+                let is_point_read = choice < 8 && collection.kind() == BucketKind::Redis;
+                let name = if is_point_read { name } else { None };
                 let request = collection.read(name.as_deref(), options);
                 return (Effect::Read(name), request);
             }
             (_, 10..14) => 0,
             _ => 1,
         };
-        let mut names = Vec::from_iter((0..count).map(|i| format!("e{id}x{i}")));
+        let mut names: Vec<_> = (0..count).map(|i| format!("e{id}x{i}")).collect();
         let has_hot = self
             .additions(&collection.key)
-            .any(|(name, sent)| name == HOT && sent.is_done());
+            .any(|(name, sent)| name == HOT && sent.is_acknowledged());
         if names.is_empty() || !has_hot || self.sloppy {
             names.push(HOT.to_owned());
         }
-        let ttl_ms = collection.ttl_ms.filter(|_| self.rng.random_bool(0.2));
+        let ttl_ms = match collection.ttl_ms {
+            Some(ms) if self.rng.random_bool(0.2) => Some(ms),
+            _ => None,
+        };
         let request = collection.write(collection.add(&names, id), ttl_ms, options);
         (Effect::Add(names), request)
     }
 
-    /// Checks a read. `is_at_rest` says whether it has read all replicas after their convergence.
+    /// Checks a read. `is_at_rest` is true for the final read of all replicas after convergence.
     fn check_read(
         &self,
         world: &World,
@@ -300,7 +315,7 @@ impl LargeCollectionWorkload {
         let (Effect::Read(selected), Some(shown)) = (&read.op.effect, &read.op.shown) else {
             return Ok(());
         };
-        let additions = Vec::from_iter(self.additions(&collection.key));
+        let additions: Vec<_> = self.additions(&collection.key).collect();
         if let Some(name) = shown
             .iter()
             .find(|name| additions.iter().all(|(added, _)| added != name))
@@ -310,25 +325,24 @@ impl LargeCollectionWorkload {
         let quorums_overlap = !self.sloppy && !world.fault_log.has_lost_data();
         let may_expire = collection
             .ttl_ms
-            .is_some_and(|ms| ms == SHORT_TTL_MS || world.fault_log.has_lost_track());
+            .is_some_and(|ms| ms == SHORT_TTL_MS || world.fault_log.has_unpredictable_values());
         if may_expire || !(quorums_overlap || is_at_rest) {
             return Ok(());
         }
         let precedes = |first: &LoggedRequest<Op>, second: &LoggedRequest<Op>| {
-            first.is_done() && first.end < second.start
+            first.is_acknowledged() && first.end < second.start
         };
-        let removals =
-            Vec::from_iter(
-                self.log
-                    .on(&collection.key)
-                    .filter_map(|sent| match &sent.op.effect {
-                        Effect::Remove(name) if sent.start <= read.end => Some((name, sent)),
-                        _ => None,
-                    }),
-            );
+        let removals: Vec<_> = self
+            .log
+            .for_key(&collection.key)
+            .filter_map(|sent| match &sent.op.effect {
+                Effect::Remove(name) if sent.start <= read.end => Some((name, sent)),
+                _ => None,
+            })
+            .collect();
         // During failures, two replicas may act as the owner, and one may have missed the addition.
         let may_have_missed =
-            |removal: &LoggedRequest<Op>| removal.op.removed_nothing && !is_healthy(world);
+            |removal: &LoggedRequest<Op>| removal.op.removed_nothing && !had_no_faults(world);
         for (name, add) in additions {
             let mut removals = removals.iter().filter(|(removed, _)| *removed == name);
             let is_fragile = world
@@ -336,9 +350,9 @@ impl LargeCollectionWorkload {
                 .losses
                 .iter()
                 .any(|loss| (add.start..=add.end).contains(&loss.at));
-            // The permanent loss of several nodes may have destroyed all copies.
+            // The permanent loss of several nodes may have destroyed all replicas.
             let disaster = world.fault_log.disaster.as_ref();
-            let may_be_destroyed = disaster.is_some_and(|it| !it.is_before(add.start));
+            let may_be_destroyed = disaster.is_some_and(|disaster| !disaster.is_before(add.start));
             if shown.contains(name) {
                 if quorums_overlap
                     && removals
@@ -360,15 +374,15 @@ impl LargeCollectionWorkload {
     }
 
     fn check_collection(&self, world: &mut World, collection: &Collection) -> Result<(), String> {
-        for read in self.log.on(&collection.key) {
+        for read in self.log.for_key(&collection.key) {
             self.check_read(world, collection, read, false)
-                .map_err(|why| format!("{why}: {read:?}"))?;
+                .map_err(|reason| format!("{reason}: {read:?}"))?;
         }
         let start = world.now;
-        let response = world.submit_and_wait(collection.read(None, reading(Quorum::All)));
+        let response = world.submit_and_wait(collection.read(None, read_options(Quorum::All)));
         let shown = response
             .clone()
-            .and_then(|response| shown_in(response, None));
+            .and_then(|response| parse_elements(response, None));
         if shown.is_none() {
             return Err(format!("at rest, a read gave {response:?}"));
         }
@@ -384,13 +398,13 @@ impl LargeCollectionWorkload {
             outcome: Outcome::Ok,
         };
         self.check_read(world, collection, &read, true)
-            .map_err(|why| format!("at rest, {why}: {read:?}"))
+            .map_err(|reason| format!("at rest, {reason}: {read:?}"))
     }
 
-    fn written(&self) -> impl Iterator<Item = &Collection> {
+    fn written_collections(&self) -> impl Iterator<Item = &Collection> {
         self.collections
             .iter()
-            .filter(|one| self.additions(&one.key).next().is_some())
+            .filter(|collection| self.additions(&collection.key).next().is_some())
     }
 }
 
@@ -410,9 +424,9 @@ impl Workload for LargeCollectionWorkload {
             Event::Begin(CALLERS, client),
         );
         // Most requests go to one key, because a node indexes only records that it uses repeatedly.
-        let at = self.rng.random_range(0..2 * KEYS).saturating_sub(KEYS);
-        let collection = self.collections[at].clone();
-        let (effect, request) = self.next(&collection);
+        let index = self.rng.random_range(0..2 * KEYS).saturating_sub(KEYS);
+        let collection = self.collections[index].clone();
+        let (effect, request) = self.draw_request(&collection);
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let timeout_ms = draw_timeout_ms(&mut self.rng);
         let op = Op {
@@ -427,17 +441,20 @@ impl Workload for LargeCollectionWorkload {
 
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
         let response = responded.response;
-        let sent = self.log.responded(world.now, responded.caller, &response);
-        if !sent.is_done() {
+        let sent = self
+            .log
+            .record_response(world.now, responded.caller, &response);
+        if !sent.is_acknowledged() {
             return;
         }
         world.count(REQUESTS_SUCCEEDED);
-        sent.op.removed_nothing = matches!(sent.op.effect, Effect::Remove(_)) && is_zero(&response);
-        // A node that has not heard of the bucket yet finds no key.
+        sent.op.removed_nothing =
+            matches!(sent.op.effect, Effect::Remove(_)) && is_zero_reply(&response);
+        // A node that does not know the bucket yet reports the key as absent.
         if let Effect::Read(name) = &sent.op.effect
             && response != KeyResponse::Absent.into()
         {
-            sent.op.shown = shown_in(response.clone(), name.as_deref());
+            sent.op.shown = parse_elements(response.clone(), name.as_deref());
             if sent.op.shown.is_none() {
                 world.violations.push(format!("{sent:?} got {response:?}"));
             }
@@ -450,17 +467,17 @@ impl Workload for LargeCollectionWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        self.written()
-            .map(|one| (one.bucket(), one.key.clone()))
+        self.written_collections()
+            .map(|collection| (collection.bucket(), collection.key.clone()))
             .collect()
     }
 
     fn check(&mut self, world: &mut World) {
-        for collection in self.written() {
-            if let Err(why) = self.check_collection(world, collection) {
+        for collection in self.written_collections() {
+            if let Err(reason) = self.check_collection(world, collection) {
                 world
                     .violations
-                    .push(format!("key {}: {why}", collection.key));
+                    .push(format!("key {}: {reason}", collection.key));
             }
         }
     }

@@ -3,11 +3,12 @@
 //!
 //! The client puts each key once, and uses strict majorities. Until the next drop:
 //!
-//! - A get finds each key whose put was acknowledged, and so does an export at rest.
-//! - The bucket keeps its properties, and no key of an earlier incarnation returns.
+//! - Gets, and an export after convergence, find every key whose put was acknowledged.
+//! - The bucket keeps its properties, and no key of an earlier incarnation reappears.
 //!
-//! The documentation allows a request that races with a creation or a drop to be lost. So the
-//! client waits until its requests have ended, and all members have the same entry.
+//! A request that races with a creation or drop may be lost, as documented. Before each creation or
+//! drop, the client therefore waits until its requests have completed and all members have the same
+//! bucket entry.
 
 use quorate_node::Node;
 use quorate_protocol::{
@@ -19,23 +20,23 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 
-use super::creations::export;
+use super::creations::list_all_keys;
 use super::log::{Log, LoggedRequest};
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::losses::DataLossEvent;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, write_one};
+use crate::requests::{draw_timeout_ms, properties_with_kind, write_one};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 10 << CALLER_BITS;
 const LEDGER: &str = "ledger";
 /// The longest pause between two requests, in microseconds.
 const GAP_US_MAX: u64 = 200_000;
-/// The longest use of an incarnation, in microseconds. Many outlast the run.
+/// The maximum lifetime of an incarnation, in microseconds. Many outlast the run.
 const USE_US_MAX: u64 = 40_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +57,7 @@ enum State {
 
 struct Incarnation {
     entry: BucketEntry,
-    /// The position of its first request in the log.
+    /// The log index of the incarnation's first request.
     first: usize,
     ends_at: u64,
 }
@@ -67,9 +68,11 @@ pub(crate) struct LedgerWorkload {
     state: State,
 }
 
-fn entry_at(node: &Node) -> Option<BucketEntry> {
-    let mut entries = node.inspect().buckets().into_iter();
-    entries.find(|entry| entry.name == LEDGER)
+fn bucket_entry(node: &Node) -> Option<BucketEntry> {
+    node.inspect()
+        .buckets()
+        .into_iter()
+        .find(|entry| entry.name == LEDGER)
 }
 
 /// The nodes of all live layouts.
@@ -79,15 +82,15 @@ fn members(world: &World) -> Vec<usize> {
     nodes
 }
 
-/// Whether all members run, and have stored this entry.
-fn all_have(world: &World, entry: Option<&BucketEntry>) -> bool {
-    let has = |node: &Node| entry_at(node).as_ref() == entry;
+/// Whether all members are running and have stored this bucket entry.
+fn all_members_have(world: &World, entry: Option<&BucketEntry>) -> bool {
+    let has_entry = |node: &Node| bucket_entry(node).as_ref() == entry;
     let members = members(world);
     let hosts = || members.iter().map(|i| (*i, &world.cluster.hosts[*i]));
-    world.cluster.all_installed_run()
-        && hosts().all(|(_, host)| host.node.as_ref().is_some_and(has))
+    world.cluster.all_installed_are_running()
+        && hosts().all(|(_, host)| host.node.as_ref().is_some_and(has_entry))
         && (world.faults.os_durability
-            || hosts().all(|(i, s)| has(&world.cluster.peek(i, &s.disk))))
+            || hosts().all(|(i, host)| has_entry(&world.cluster.peek(i, &host.disk))))
 }
 
 impl LedgerWorkload {
@@ -99,9 +102,10 @@ impl LedgerWorkload {
         }
     }
 
-    /// The keys of the present incarnation that must exist. A put that was under way when a disk
-    /// was lost may have counted that disk, unless the bucket is linearizable.
-    fn acknowledged(&self, world: &World) -> Vec<String> {
+    /// Returns the keys of the current incarnation that must exist. Unless the bucket is
+    /// linearizable, this excludes puts that were in flight when a disk was lost, because their
+    /// quorum may have included that disk.
+    fn required_keys(&self, world: &World) -> Vec<String> {
         let State::InUse(incarnation) = &self.state else {
             return Vec::new();
         };
@@ -113,15 +117,17 @@ impl LedgerWorkload {
             disaster.is_none_or(|disaster| disaster.is_before(put.start))
                 && (is_linearizable || !world.fault_log.losses.iter().any(is_during_put))
         };
-        let puts = self
-            .puts_from(incarnation.first)
-            .filter(|put| put.is_done());
-        puts.filter(is_safe).map(|put| put.key.clone()).collect()
+        self.puts_from(incarnation.first)
+            .filter(|put| put.is_acknowledged())
+            .filter(is_safe)
+            .map(|put| put.key.clone())
+            .collect()
     }
 
     fn puts_from(&self, first: usize) -> impl Iterator<Item = &LoggedRequest<Op>> {
-        let sent = self.log.sent[first..].iter();
-        sent.filter(|sent| sent.op == Op::Put)
+        self.log.sent[first..]
+            .iter()
+            .filter(|sent| sent.op == Op::Put)
     }
 
     fn put_or_get(&mut self, world: &mut World) {
@@ -129,7 +135,7 @@ impl LedgerWorkload {
             sloppy: Some(false),
             ..Options::default()
         };
-        let known = self.acknowledged(world);
+        let known = self.required_keys(world);
         let (op, key, request) = match known.choose(&mut self.rng) {
             Some(key) if self.rng.random_bool(0.5) => {
                 let r = Some(Quorum::Majority);
@@ -137,10 +143,8 @@ impl LedgerWorkload {
                 (Op::Get, key.clone(), Request::Get(get))
             }
             _ => {
-                let (key, w) = (
-                    format!("entry-{}", self.log.sent.len()),
-                    Some(Quorum::Majority),
-                );
+                let key = format!("entry-{}", self.log.sent.len());
+                let w = Some(Quorum::Majority);
                 let put = KeyWrite::new(LEDGER, &key, Action::put(Value::new("v")));
                 (Op::Put, key, write_one(put, Options { w, ..options }))
             }
@@ -152,9 +156,9 @@ impl LedgerWorkload {
 
     fn draw_properties(&mut self, layout: &Layout) -> PropertyChanges {
         if self.rng.random_bool(0.5) {
-            return of_kind(BucketKind::Lww);
+            return properties_with_kind(BucketKind::Lww);
         }
-        let regions = Vec::from_iter(layout.regions().map(str::to_owned));
+        let regions: Vec<_> = layout.regions().map(str::to_owned).collect();
         PropertyChanges {
             consistency: Some(Consistency::Linearizable),
             n: (regions.len() > 1 && self.rng.random_bool(0.5)).then_some(1),
@@ -163,8 +167,8 @@ impl LedgerWorkload {
         }
     }
 
-    /// Drops the bucket, creates it, or begins to use it.
-    fn administer(&mut self, world: &mut World) {
+    /// Takes the next lifecycle step: drops the bucket, creates it, or starts using it.
+    fn advance_lifecycle(&mut self, world: &mut World) {
         let is_quiet = self.log.sent.iter().all(|sent| sent.end < world.now);
         let Some(&coordinator) = members(world).choose(&mut self.rng) else {
             return;
@@ -172,8 +176,8 @@ impl LedgerWorkload {
         let Some(node) = &world.cluster.hosts[coordinator].node else {
             return;
         };
-        let entry = entry_at(node);
-        if !is_quiet || !all_have(world, entry.as_ref()) {
+        let entry = bucket_entry(node);
+        if !is_quiet || !all_members_have(world, entry.as_ref()) {
             return;
         }
         let (op, action) = match entry.filter(BucketEntry::is_in_use) {
@@ -213,13 +217,15 @@ impl Workload for LedgerWorkload {
         world.schedule(gap_us, Event::Begin(CALLERS, client));
         match &self.state {
             State::InUse(incarnation) if world.now < incarnation.ends_at => self.put_or_get(world),
-            _ => self.administer(world),
+            _ => self.advance_lifecycle(world),
         }
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
         let is_last = reply.caller + 1 == CALLERS + self.log.sent.len() as u64;
-        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        let sent = self
+            .log
+            .record_response(world.now, reply.caller, &reply.response);
         match (sent.op, reply.response) {
             (Op::Create, Response::Bucket(_)) if is_last => self.state = State::Created,
             (Op::Drop, Response::Bucket(_)) => world.count("bucket dropped"),
@@ -252,24 +258,26 @@ impl Workload for LedgerWorkload {
             return;
         };
         for i in members(world) {
-            let entry = world.cluster.hosts[i].node.as_ref().and_then(entry_at);
+            let entry = world.cluster.hosts[i].node.as_ref().and_then(bucket_entry);
             let properties = entry.and_then(|entry| entry.current_properties());
             if properties != incarnation.entry.current_properties() {
-                let why = format!("at rest, node {i} has other properties of {LEDGER}");
-                world.violations.push(format!("{why}: {properties:?}"));
+                let violation = format!("at rest, node {i} has other properties of {LEDGER}");
+                world
+                    .violations
+                    .push(format!("{violation}: {properties:?}"));
             }
         }
-        let found = export(world, LEDGER);
-        let mut lost = self.acknowledged(world);
+        let found = list_all_keys(world, LEDGER);
+        let mut lost = self.required_keys(world);
         lost.retain(|key| !found.contains(key));
         if !lost.is_empty() {
-            let why = format!("acknowledged puts to {LEDGER} are lost: {lost:?}");
-            world.violations.push(why);
+            let violation = format!("acknowledged puts to {LEDGER} are lost: {lost:?}");
+            world.violations.push(violation);
         }
         let is_new = |key: &String| self.puts_from(incarnation.first).any(|put| put.key == *key);
         if let Some(key) = found.iter().find(|key| !is_new(key)) {
-            let why = format!("key {LEDGER}/{key}: it was dropped, and is there at rest");
-            world.violations.push(why);
+            let violation = format!("key {LEDGER}/{key}: it was dropped, and is there at rest");
+            world.violations.push(violation);
         }
     }
 }

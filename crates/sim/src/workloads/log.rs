@@ -3,22 +3,22 @@
 use quorate_protocol::{Header, Request, Response};
 
 use crate::history::Outcome;
-use crate::requests::{client_timeout_us, within};
+use crate::requests::{client_timeout_us, header_with_timeout};
 use crate::world::World;
 
-/// A request of a client that does not wait for responses. `op` says what it does.
+/// A request sent by an open-loop client. `op` is the workload's description of it.
 #[derive(Debug)]
 pub(crate) struct LoggedRequest<T> {
     /// Empty if the request creates a bucket.
     pub(super) key: String,
     pub(super) op: T,
     pub(super) start: u64,
-    /// The latest time at which a node may have made the write.
+    /// The latest time at which a node may have applied the write.
     pub(super) end: u64,
     pub(super) outcome: Outcome,
 }
 
-/// The requests of such a client. The position of a request is its number.
+/// All requests of an open-loop client. A request's index is its id.
 pub(crate) struct Log<T> {
     callers: u64,
     pub(super) sent: Vec<LoggedRequest<T>>,
@@ -30,7 +30,7 @@ impl<T> Log<T> {
         Log { callers, sent }
     }
 
-    /// Sends a request to a node, and records it. Returns its latest end.
+    /// Sends a request to a node and logs it. Returns the latest time at which it can take effect.
     pub(super) fn send(
         &mut self,
         world: &mut World,
@@ -40,10 +40,17 @@ impl<T> Log<T> {
         op: T,
         request: Request,
     ) -> u64 {
-        self.send_with(world, node, within(timeout_ms), key, op, request)
+        self.send_with(
+            world,
+            node,
+            header_with_timeout(timeout_ms),
+            key,
+            op,
+            request,
+        )
     }
 
-    /// Like [`Log::send`], with a header that has the timeout.
+    /// Like [`Log::send`], but takes a full header instead of a timeout.
     pub(super) fn send_with(
         &mut self,
         world: &mut World,
@@ -70,7 +77,7 @@ impl<T> Log<T> {
     }
 
     /// Records the outcome of a request, and returns the request.
-    pub(super) fn responded(
+    pub(super) fn record_response(
         &mut self,
         now: u64,
         caller: u64,
@@ -84,10 +91,14 @@ impl<T> Log<T> {
         sent
     }
 
-    /// The requests on a key that may have changed it.
-    pub(super) fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a LoggedRequest<T>> {
-        let sent = self.sent.iter();
-        sent.filter(move |sent| sent.key == key && sent.outcome != Outcome::Fail)
+    /// Returns the requests for `key`, excluding those that definitely failed.
+    pub(super) fn for_key<'a>(
+        &'a self,
+        key: &'a str,
+    ) -> impl Iterator<Item = &'a LoggedRequest<T>> {
+        self.sent
+            .iter()
+            .filter(move |sent| sent.key == key && sent.outcome != Outcome::Fail)
     }
 
     pub(super) fn count(&self, outcome: Outcome) -> u64 {
@@ -96,7 +107,7 @@ impl<T> Log<T> {
 }
 
 impl<T> LoggedRequest<T> {
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn is_acknowledged(&self) -> bool {
         self.outcome == Outcome::Ok
     }
 }

@@ -1,24 +1,25 @@
-//! Clients of kind `redis`.
+//! Clients of `redis` buckets.
 //!
-//! A third of the seeds have this workload. Each key has one purpose, which its name begins with:
+//! Runs in a third of the seeds. A key's prefix determines how it is used:
 //!
-//! - `sum`: everything that is added to a number counts once. Some clients add by a script. Most
-//!   scripts take a reservation, and some never end it.
-//! - `session`: a hash whose fields are written once. What was added before the session was deleted
-//!   must be gone, and what was added after it must be there. With several regions, one of them
-//!   deletes the session and no longer writes to it, so the others hear only of the delete. If they
-//!   are cut off, they may add to the deleted session. This is gone, too. So is what a
-//!   node adds that has missed the delete, because fallbacks took part in either request.
+//! - `sum`: each increment counts once. Some clients increment from a script. Most scripts take a
+//!   reservation, and some never release it.
+//! - `session`: a hash whose fields are written once. Fields added before the session was deleted
+//!   must be gone, and fields added afterwards must exist. With several regions, one of them
+//!   deletes the session and stops writing to it, so the others only receive the delete. Fields
+//!   that a partitioned region adds to the deleted session are lost. So are fields added by a node
+//!   that missed the delete because either request used fallbacks.
 //! - `text`: the last `SET` or `DEL` wins.
-//! - `limit`: a rate limiter. Everything in it ends with its expiry time.
-//! - `script`: the same by scripts. Each reads the value, and writes on condition that it is
-//!   unchanged. There is only one at a time.
-//! - `cache`: a large hash that is written once, and expires soon. A client may extend it to years,
-//!   through one replica alone. The others may delete its data meanwhile, and must get it back.
+//! - `limit`: a rate limiter, which must disappear completely when it expires.
+//! - `script`: a rate limiter implemented with scripts, one at a time. Each reads the value, then
+//!   writes on condition that it is unchanged.
+//! - `cache`: a large hash that is written once and expires soon. A client may extend its TTL to
+//!   years through a single replica. The other replicas may delete the data meanwhile, and must
+//!   recover it.
 //!
-//! Without faults, each number of a `sum` is returned once in each region, and each script succeeds
-//! at once, although the clocks of the nodes differ. Numbers are also returned once while the
-//! layout changes, and while operators restart nodes. No command at another node may fail then.
+//! Without faults, each region returns each value of a `sum` only once, and every script succeeds
+//! on its first attempt despite clock skew. Values also remain unique during layout changes and
+//! rolling restarts, and commands sent to nodes other than the restarting one must not fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,43 +34,43 @@ use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
 use super::log::{Log, LoggedRequest};
-use super::{CREATE_US, is_failure_of_restart};
+use super::{CREATE_US, is_restart_failure};
 use crate::clients::{SKEW_US, TIMEOUT_MS_MAX, YEARS_MS};
 use crate::history::Outcome;
 use crate::profile::Mutant;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, reading, set_bucket, write_one};
+use crate::requests::{draw_timeout_ms, properties_with_kind, read_options, set_bucket, write_one};
 use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::{Observation, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 1 << 44;
 const BUCKET_NAME: &str = "clients-redis";
-/// The time to live of a rate limiter, in milliseconds.
+/// The TTL of a rate limiter, in milliseconds.
 const TTL_MS: u64 = 1_000;
-/// The time to live of a cached hash, in milliseconds.
+/// The TTL of a cached hash, in milliseconds.
 const CACHE_MS: u64 = 1_500;
-/// The size of each of its two fields, in bytes.
+/// The size of each of the cached hash's two fields, in bytes.
 const CACHE_FIELD_BYTES: usize = 200;
-/// How long the clients use a key, in microseconds.
+/// How long the clients use a key before moving to the next, in microseconds.
 const KEY_US: u64 = 6_000_000;
-/// How long the clients continue after the faults, in microseconds.
+/// How long the clients keep running after the faults end, in microseconds.
 const AFTER_FAULTS_US: u64 = 5_000_000;
 
 /// An operation on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Effect {
     CreateBucket,
-    /// Reads the value. The script then writes.
+    /// The read with which a script starts.
     Read,
     /// Adds this number.
     Add(i64),
-    /// Sets the text or the field that has the number of the request.
+    /// Sets a string or hash field derived from the request id.
     Set,
-    /// Extends the value to years.
+    /// Extends the TTL to years.
     Extend,
     Delete,
 }
@@ -77,39 +78,39 @@ enum Effect {
 /// An operation, its destination and its observed result.
 #[derive(Debug)]
 struct Op {
-    /// The number of the request.
+    /// The request's index in the log.
     id: usize,
     effect: Effect,
-    /// The node that was asked, and its region.
+    /// The contacted node, and its region.
     node: usize,
     region: &'static str,
-    /// Whether it must not fail because of a restart.
+    /// Whether the request must succeed despite a restart.
     must_succeed: bool,
     /// The first number in the replies.
     number: Option<i64>,
-    /// Whether a read or a write of its key went to a fallback while it was under way.
+    /// Whether a read or write of the key went to a fallback while the request was in flight.
     read_fallback: bool,
     wrote_fallback: bool,
 }
 
-/// The script that runs, or the last one. All times are in microseconds.
+/// The running or most recent script. All times are in microseconds.
 #[derive(Default)]
 struct Script {
-    /// When it has certainly ended.
+    /// The time by which the script has definitely finished.
     end: u64,
-    /// When its value may expire, if it does.
+    /// The earliest expiry time of the value that the script read, if it has a TTL.
     value_end: Option<u64>,
 }
 
-/// The clients of kind `redis`.
+/// The clients of `redis` buckets.
 pub(crate) struct RedisWorkload {
     rng: ChaCha12Rng,
-    /// Whether there are no faults.
+    /// Whether the run is free of faults.
     is_calm: bool,
-    /// Whether each `DEL` hides earlier values, even if it has found none. That is so with several
-    /// regions, unless a disk was full. It is known at the end of the run.
+    /// Whether every `DEL` hides earlier values, even if it found none. This holds with several
+    /// regions, unless a disk was full. Set at the end of the run.
     all_deletes_hide: bool,
-    /// Whether most commands add to a `sum`, so that several are under way at any time.
+    /// Whether most commands increment a `sum`, so that several are always in flight.
     counts_fast: bool,
     gap_us: u64,
     log: Log<Op>,
@@ -117,10 +118,10 @@ pub(crate) struct RedisWorkload {
 }
 
 fn write(key: &str, operations: &[Operation]) -> KeyWrite {
-    write_to(BUCKET_NAME, key, operations)
+    change_write(BUCKET_NAME, key, operations)
 }
 
-pub(crate) fn write_to(bucket: &str, key: &str, operations: &[Operation]) -> KeyWrite {
+pub(crate) fn change_write(bucket: &str, key: &str, operations: &[Operation]) -> KeyWrite {
     let change = Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         ..Change::default()
@@ -132,26 +133,27 @@ pub(crate) fn command(line: &str) -> Operation {
     Operation::Redis(KeyCommand::parse(line).expect("a known command"))
 }
 
-/// The commands of a rate limiter.
-fn count() -> Vec<Operation> {
+/// Returns the commands that count one request against a rate limiter.
+fn rate_limit_commands() -> Vec<Operation> {
     let expire = format!("PEXPIRE {TTL_MS} NX");
     vec![command("INCR"), command(&expire)]
 }
 
 impl LoggedRequest<Op> {
-    /// Whether it happened after the other one, by every clock.
+    /// Whether this request happened after `other` according to every clock.
     fn is_after(&self, other: &LoggedRequest<Op>) -> bool {
         self.start > other.end + SKEW_US
     }
 
-    /// Whether it may have happened before the other one.
+    /// Whether this request may have happened before `other`.
     fn may_precede(&self, other: &LoggedRequest<Op>) -> bool {
         !self.is_after(other)
     }
 }
 
 impl RedisWorkload {
-    /// Creates the clients, if the seed has this workload. Every seed has it if `counts_fast`.
+    /// Creates the workload, or returns `None` if this seed does not run it. Always runs if
+    /// `counts_fast` is set.
     pub(crate) fn draw(seed: u64, is_calm: bool, counts_fast: bool) -> Option<Self> {
         let mut rng = stream(seed, 7);
         (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisWorkload {
@@ -169,10 +171,16 @@ impl RedisWorkload {
         })
     }
 
-    /// Draws the next request of a client in this region. `None` if there is only one.
-    fn next(&mut self, now: u64, region: Option<&str>) -> (String, Effect, Vec<Operation>) {
-        let (number, id) = (now / KEY_US, self.log.sent.len());
-        if let Some(request) = self.next_for_cache(now) {
+    /// Draws the next commands for a client in `region`, which is `None` in a single-region
+    /// cluster.
+    fn draw_commands(
+        &mut self,
+        now: u64,
+        region: Option<&str>,
+    ) -> (String, Effect, Vec<Operation>) {
+        let number = now / KEY_US;
+        let id = self.log.sent.len();
+        if let Some(request) = self.draw_cache_commands(now) {
             return request;
         }
         let rng = &mut self.rng;
@@ -190,14 +198,14 @@ impl RedisWorkload {
             purpose = "sum";
         }
         let key = format!("{purpose}-{number}");
-        // Few keys are deleted, so that most values become large enough to lose something.
+        // Deletes are rare, so that most values grow large enough to reveal lost updates.
         let may_delete = purpose != "session" || region.is_none() || deleted.is_none();
         let deletes = rng.random_bool(0.1) && may_delete;
         let by = rng.random_range(1..=9);
         let (effect, lines) = match purpose {
             "sum" if by == 1 => (Effect::Read, Vec::new()),
             "sum" => (Effect::Add(by), vec![format!("INCRBY {by}")]),
-            "limit" => return (key, Effect::Add(1), count()),
+            "limit" => return (key, Effect::Add(1), rate_limit_commands()),
             "script" => (Effect::Read, Vec::new()),
             _ if deletes => (Effect::Delete, vec!["DEL".to_owned()]),
             "session" => (Effect::Set, vec![format!("HSET f{id} {id}")]),
@@ -210,8 +218,8 @@ impl RedisWorkload {
         )
     }
 
-    /// Draws whether the next request is for a cached hash, and returns it.
-    fn next_for_cache(&mut self, now: u64) -> Option<(String, Effect, Vec<Operation>)> {
+    /// Returns commands for the cached hash, or `None` if the next request is for another key.
+    fn draw_cache_commands(&mut self, now: u64) -> Option<(String, Effect, Vec<Operation>)> {
         let key = format!("cache-{}", now / (CACHE_MS * 1_000));
         let (effect, lines) = match self.log.sent.iter().filter(|sent| sent.key == key).count() {
             0 => {
@@ -229,28 +237,34 @@ impl RedisWorkload {
         ))
     }
 
-    /// Checks the value that a key has at rest. `is_kept` says whether no disk lost data.
-    fn check_value(&self, key: &str, value: Option<&RedisValue>, is_kept: bool) -> Vec<String> {
-        let mut found = Vec::new();
-        let mut wrong = |why: String| found.push(format!("key {key}: at rest {value:?}: {why}"));
+    /// Checks a key's value after convergence. `no_data_loss` is true if no disk lost data.
+    fn check_value(
+        &self,
+        key: &str,
+        value: Option<&RedisValue>,
+        no_data_loss: bool,
+    ) -> Vec<String> {
+        let mut violations = Vec::new();
+        let mut report =
+            |reason: String| violations.push(format!("key {key}: at rest {value:?}: {reason}"));
         let purpose = key.split('-').next().unwrap_or_default();
         // A delete that has found a value hides everything before it.
         let is_stored = |delete: &LoggedRequest<Op>| {
-            delete.is_done() && (delete.op.number == Some(1) || self.all_deletes_hide)
+            delete.is_acknowledged() && (delete.op.number == Some(1) || self.all_deletes_hide)
         };
         match purpose {
-            "limit" | "script" if value.is_some() => wrong("it must have expired".to_owned()),
+            "limit" | "script" if value.is_some() => report("it must have expired".to_owned()),
             "cache" => {
                 let mut extensions = self
                     .log
-                    .on(key)
+                    .for_key(key)
                     .filter(|sent| sent.op.effect == Effect::Extend);
                 match (value, extensions.next()) {
-                    (Some(_), None) => wrong("it must have expired".to_owned()),
+                    (Some(_), None) => report("it must have expired".to_owned()),
                     (Some(RedisValue::Hash(fields)), _) if fields.len() == 2 => {}
-                    (Some(_), _) => wrong("a part of it is missing".to_owned()),
-                    (None, Some(sent)) if is_kept && sent.op.number == Some(1) => {
-                        wrong("it was extended".to_owned());
+                    (Some(_), _) => report("a part of it is missing".to_owned()),
+                    (None, Some(sent)) if no_data_loss && sent.op.number == Some(1) => {
+                        report("it was extended".to_owned());
                     }
                     (None, _) => {}
                 }
@@ -261,19 +275,19 @@ impl RedisWorkload {
                     _ => Some(0),
                 };
                 let added = |is_certain: bool| -> i64 {
-                    let sent = self
-                        .log
-                        .on(key)
-                        .filter(|sent| !is_certain || sent.is_done());
-                    let added = sent.map(|sent| match sent.op.effect {
-                        Effect::Add(by) => by,
-                        _ => 0,
-                    });
-                    added.sum()
+                    self.log
+                        .for_key(key)
+                        .filter(|sent| !is_certain || sent.is_acknowledged())
+                        .map(|sent| match sent.op.effect {
+                            Effect::Add(by) => by,
+                            _ => 0,
+                        })
+                        .sum()
                 };
-                let (least, most) = (if is_kept { added(true) } else { 0 }, added(false));
+                let least = if no_data_loss { added(true) } else { 0 };
+                let most = added(false);
                 if sum.is_none_or(|sum| sum < least || sum > most) {
-                    wrong(format!("from {least} to {most} was added"));
+                    report(format!("from {least} to {most} was added"));
                 }
             }
             "session" => {
@@ -283,23 +297,23 @@ impl RedisWorkload {
                 };
                 let sets = || {
                     self.log
-                        .on(key)
+                        .for_key(key)
                         .filter(|sent| sent.op.effect == Effect::Set)
                 };
                 let deletes = || {
                     self.log
-                        .on(key)
+                        .for_key(key)
                         .filter(|sent| sent.op.effect == Effect::Delete)
                 };
                 for set in sets() {
                     let id = set.op.id;
-                    let is_there = fields.contains_key(format!("f{id}").as_bytes());
+                    let exists = fields.contains_key(format!("f{id}").as_bytes());
                     let hides =
                         |delete: &LoggedRequest<Op>| is_stored(delete) && delete.is_after(set);
-                    if is_there && deletes().any(hides) {
-                        wrong(format!("f{id} was deleted"));
+                    if exists && deletes().any(hides) {
+                        report(format!("f{id} was deleted"));
                     }
-                    // Without faults, each region hears of a delete at once.
+                    // Without faults, a delete reaches every region promptly.
                     let may_be_gone = deletes().any(|delete| {
                         set.may_precede(delete)
                             || (set.op.region != delete.op.region && !self.is_calm)
@@ -307,38 +321,42 @@ impl RedisWorkload {
                             || set.op.read_fallback
                             || delete.op.wrote_fallback
                     });
-                    if !is_there && is_kept && set.is_done() && !may_be_gone {
-                        wrong(format!("f{id} is missing"));
+                    if !exists && no_data_loss && set.is_acknowledged() && !may_be_gone {
+                        report(format!("f{id} is missing"));
                     }
                 }
             }
             "text" => {
-                // An unconfirmed write may have happened, and may not.
+                // An unacknowledged write may or may not have been applied.
                 let replaced = |sent: &LoggedRequest<Op>| {
-                    self.log.on(key).any(|later| {
+                    self.log.for_key(key).any(|later| {
                         let replaces = later.op.effect == Effect::Set || is_stored(later);
-                        later.is_done() && replaces && later.is_after(sent)
+                        later.is_acknowledged() && replaces && later.is_after(sent)
                     })
                 };
-                let possible: Vec<_> = self.log.on(key).filter(|sent| !replaced(sent)).collect();
+                let possible: Vec<_> = self
+                    .log
+                    .for_key(key)
+                    .filter(|sent| !replaced(sent))
+                    .collect();
                 let text = |id: usize| Some(RedisValue::String(format!("v{id}").into()));
                 let is_possible = match value {
                     None => {
-                        !is_kept
+                        !no_data_loss
                             || possible.iter().any(|sent| sent.op.effect == Effect::Delete)
-                            || !possible.iter().any(|sent| sent.is_done())
+                            || !possible.iter().any(|sent| sent.is_acknowledged())
                     }
                     some => possible.iter().any(|sent| {
                         sent.op.effect == Effect::Set && text(sent.op.id).as_ref() == some
                     }),
                 };
-                if !is_possible && (is_kept || value.is_some()) {
-                    wrong(format!("possible are {possible:?}"));
+                if !is_possible && (no_data_loss || value.is_some()) {
+                    report(format!("possible are {possible:?}"));
                 }
             }
             _ => {}
         }
-        found
+        violations
     }
 
     /// Checks that each number was returned once in each region.
@@ -350,15 +368,15 @@ impl RedisWorkload {
             .iter()
             .filter(|sent| sent.key.starts_with("sum"));
         let numbers = sums.filter_map(|sent| Some((&sent.key, sent.op.region, sent.op.number?)));
-        let again = numbers.filter(|number| !seen.insert(*number));
-        again
+        let duplicates = numbers.filter(|number| !seen.insert(*number));
+        duplicates
             .map(|(key, _, number)| format!("key {key}: {number} was returned twice"))
             .collect()
     }
 
     /// Draws the next request of a client in this region, and applies mutants to it.
     fn next_request(&mut self, world: &World, region: Option<&str>) -> (String, Effect, Request) {
-        let (key, effect, mut operations) = self.next(world.now, region);
+        let (key, effect, mut operations) = self.draw_commands(world.now, region);
         let mut options = Options::default();
         if effect == Effect::Read {
             let reservation = self.log.sent.len() as u32;
@@ -375,8 +393,8 @@ impl RedisWorkload {
         if effect == Effect::Extend {
             // The primaries may delete a value before a hint with its expiry time arrives.
             options.sloppy = Some(false);
-            let alone = Some(Quorum::Count(1));
-            (options.r, options.w) = (alone, alone);
+            options.r = Some(Quorum::Count(1));
+            options.w = Some(Quorum::Count(1));
         }
         let request = write_one(write(&key, &operations), options);
         (key, effect, request)
@@ -412,21 +430,26 @@ impl RedisWorkload {
         }
     }
 
-    /// A script has read its value, and now writes on condition that it is unchanged. `read` is the
-    /// number of its read.
+    /// Sends a script's write, which is conditional on the value being unchanged since the script's
+    /// read. `read` is the log index of that read.
     fn continue_script(&mut self, world: &mut World, read: usize, found: KeyResponse) {
         let LoggedRequest { key, op, start, .. } = &self.log.sent[read];
         let (value_end, context) = match found {
             KeyResponse::Found(KeyContent::Crdt(crdt)) => {
-                let left = crdt.expires_ms.zip(crdt.read_ms);
-                let left = left.map(|(end, read)| end.saturating_sub(read) * 1_000);
-                (left.map(|left| start + left), crdt.context)
+                let remaining_us = crdt
+                    .expires_ms
+                    .zip(crdt.read_ms)
+                    .map(|(end, read)| end.saturating_sub(read) * 1_000);
+                (
+                    remaining_us.map(|remaining_us| start + remaining_us),
+                    crdt.context,
+                )
             }
             _ => (None, Bytes::new()),
         };
         let operations = if key.starts_with("script") {
             self.script.value_end = value_end;
-            count()
+            rate_limit_commands()
         } else if self.rng.random_bool(0.1) {
             return;
         } else {
@@ -447,11 +470,11 @@ impl RedisWorkload {
 }
 
 /// Whether the run had no faults. Nodes that are declared dead count as a fault.
-pub(crate) fn is_healthy(world: &World) -> bool {
+pub(crate) fn had_no_faults(world: &World) -> bool {
     !world.profile.faults && world.fault_log.losses.is_empty() && world.cluster.gone.is_empty()
 }
 
-/// Reads a value at rest. Fails with a sentence if the response is not a value of kind `redis`.
+/// Reads a value after convergence. Returns an error message if the response is not a Redis value.
 fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
     match world.read_at_rest(BUCKET_NAME, key).map(Response::of_key) {
         Some(Ok(KeyResponse::Absent)) => Ok(None),
@@ -469,11 +492,11 @@ fn check_type(world: &mut World, key: &str, value: Option<&RedisValue>) {
     let expected = KeyResponse::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
     let response = world.submit_and_wait(Request::Get(Get {
         commands: Some(vec![command("TYPE").encode()]),
-        ..Get::new(BUCKET_NAME, key, reading(Quorum::All))
+        ..Get::new(BUCKET_NAME, key, read_options(Quorum::All))
     }));
     if response != Some(expected.into()) {
-        let why = format!("key {key}: at rest {value:?}, but TYPE gave {response:?}");
-        world.violations.push(why);
+        let violation = format!("key {key}: at rest {value:?}, but TYPE gave {response:?}");
+        world.violations.push(violation);
     }
 }
 
@@ -494,11 +517,11 @@ impl Workload for RedisWorkload {
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let regions = world.profile.regions;
         let region = (regions > 1).then(|| region_of(node, regions));
-        let is_created = self.log.sent.iter().any(LoggedRequest::is_done);
+        let is_created = self.log.sent.iter().any(LoggedRequest::is_acknowledged);
         let (key, effect, request) = if is_created {
             self.next_request(world, region)
         } else {
-            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
+            let create = set_bucket(BUCKET_NAME, properties_with_kind(BucketKind::Redis));
             (String::new(), Effect::CreateBucket, create)
         };
         let gap = self.rng.random_range(0..2 * self.gap_us);
@@ -514,11 +537,12 @@ impl Workload for RedisWorkload {
             caller, response, ..
         }: NodeResponse,
     ) {
-        let (now, found) = (world.now, &mut world.violations);
-        let sent = self.log.responded(now, caller, &response);
+        let now = world.now;
+        let violations = &mut world.violations;
+        let sent = self.log.record_response(now, caller, &response);
         let is_elsewhere = sent.op.must_succeed && world.fault_log.restarted != Some(sent.op.node);
-        if is_elsewhere && is_failure_of_restart(&response) {
-            found.push(format!(
+        if is_elsewhere && is_restart_failure(&response) {
+            violations.push(format!(
                 "{sent:?} failed during a restart, at {now}: {response:?}"
             ));
         }
@@ -530,14 +554,14 @@ impl Workload for RedisWorkload {
                 match Reply::decode(&replies).unwrap_or_default().first() {
                     Some(Reply::Int(number)) => sent.op.number = Some(*number),
                     Some(Reply::Simple(_)) => {}
-                    other => found.push(format!("{sent:?} has the reply {other:?}")),
+                    other => violations.push(format!("{sent:?} has the reply {other:?}")),
                 }
             }
             _ => {
                 let key = &sent.key;
                 let may_have_ended = self.script.value_end.is_some_and(|end| end <= now);
                 if self.is_calm && has_changed && !may_have_ended && key.starts_with("script") {
-                    found.push(format!(
+                    violations.push(format!(
                         "the value of script {key} has changed, but only it writes"
                     ));
                 }
@@ -545,7 +569,7 @@ impl Workload for RedisWorkload {
         }
     }
 
-    /// Notes if a node asks a fallback about a session, in place of a primary.
+    /// Records when a request for a `session` key goes to a fallback instead of a primary.
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
         let Observation::Sent { message, .. } = observation else {
             return;
@@ -569,14 +593,11 @@ impl Workload for RedisWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let is_write = |sent: &&LoggedRequest<Op>| {
-            !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read)
-        };
         let keys: BTreeSet<_> = self
             .log
             .sent
             .iter()
-            .filter(is_write)
+            .filter(|sent| !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read))
             .map(|s| &s.key)
             .collect();
         keys.into_iter()
@@ -587,21 +608,21 @@ impl Workload for RedisWorkload {
     fn check(&mut self, world: &mut World) {
         let was_full = world.stats.counts.contains_key("full disk");
         self.all_deletes_hide = world.profile.regions > 1 && !was_full;
-        if self.is_calm || is_healthy(world) {
+        if self.is_calm || had_no_faults(world) {
             world.violations.extend(self.check_numbers());
         }
-        if world.fault_log.has_lost_track() {
+        if world.fault_log.has_unpredictable_values() {
             return;
         }
         for (_, key) in self.keys() {
-            let found = match value_at_rest(world, &key) {
+            let violations = match value_at_rest(world, &key) {
                 Ok(value) => {
                     check_type(world, &key, value.as_ref());
-                    self.check_value(&key, value.as_ref(), world.keeps_all_data())
+                    self.check_value(&key, value.as_ref(), world.has_kept_all_data())
                 }
-                Err(why) => vec![why],
+                Err(violation) => vec![violation],
             };
-            world.violations.extend(found);
+            world.violations.extend(violations);
         }
         let done = self.log.count(Outcome::Ok);
         world.stats.counts.insert("redis: done", done);

@@ -1,12 +1,12 @@
-//! An operator who retires a region, and a client that creates a bucket only in this region at the
-//! same moment.
+//! An operator removes a region while a client concurrently creates a bucket that is replicated
+//! only in that region.
 //!
-//! The client puts new keys through the nodes that know the bucket, even if its creation has
-//! failed. The operator ends a stalled change: it drops the bucket, or brings the region back.
+//! The client puts new keys through the nodes that know the bucket, even if its creation failed.
+//! The operator resolves a stalled layout change by dropping the bucket or restoring the region.
 //! Until a bucket with acknowledged puts is dropped, these rules hold:
 //!
 //! - Every node has a live layout with the region.
-//! - A listing from all replicas has all puts that were acknowledged before it, or it fails.
+//! - A listing from all replicas either fails or includes all previously acknowledged puts.
 
 use quorate_node::Node;
 use quorate_protocol::{
@@ -17,35 +17,36 @@ use quorate_ring::Layout;
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-use super::creations::export;
+use super::creations::list_all_keys;
 use super::log::Log;
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::random::stream;
-use crate::requests::{reading, set_bucket, write_one};
+use crate::requests::{read_options, set_bucket, write_one};
 use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 11 << CALLER_BITS;
 const STEP_US: u64 = 200_000;
 /// The number of steps for each race. Its two requests are sent in the first [`RACE_STEPS`].
 const STEPS: u64 = 120;
 const RACE_STEPS: u64 = 3;
-/// The client puts and lists until this step. A change that does not stall is over by then.
+/// The client puts and lists until this step. A layout change that does not stall has finished by
+/// then.
 const PUT_STEPS: u64 = 40;
 /// From this step on, the operator brings the region back.
 const RETURN_STEP: u64 = 80;
 const RACES: u64 = 3;
-/// How long the races take together, in microseconds.
+/// The total duration of all races, in microseconds.
 pub(crate) const DURATION_US: u64 = START_US + RACES * STEPS * STEP_US;
 
-/// One race, and its bucket.
+/// The state of one race and its bucket.
 #[derive(Debug, Default)]
 struct RaceScenario {
-    /// The keys whose puts were acknowledged, in this order.
+    /// The keys of the acknowledged puts, in acknowledgement order.
     acknowledged: Vec<String>,
     /// Whether the operator has begun to drop the bucket.
     is_dropped: bool,
@@ -58,7 +59,7 @@ enum Op {
         race: usize,
         generation: u32,
     },
-    /// It must find the first `keys` acknowledged keys.
+    /// A listing, which must include the first `keys` acknowledged keys.
     List {
         race: usize,
         keys: usize,
@@ -105,7 +106,7 @@ impl RetirementWorkload {
     }
 
     /// Puts a new key or lists the bucket, at each node that knows the bucket.
-    fn use_bucket(&mut self, world: &mut World, race: usize) {
+    fn put_or_list(&mut self, world: &mut World, race: usize) {
         let bucket = bucket_of(race);
         for node in 0..world.cluster.hosts.len() {
             let known = world.cluster.hosts[node].node.as_ref();
@@ -127,7 +128,7 @@ impl RetirementWorkload {
                 let list = ListRequest {
                     bucket: bucket.clone(),
                     limit: 1_000,
-                    options: reading(Quorum::All),
+                    options: read_options(Quorum::All),
                     ..ListRequest::default()
                 };
                 (Op::List { race, keys }, Request::List(list))
@@ -140,31 +141,28 @@ impl RetirementWorkload {
     fn drop_bucket(&mut self, world: &mut World, race: usize) {
         self.races[race].is_dropped = true;
         self.send(world, String::new(), Op::Other, |world, node| {
-            let (bucket, action) = (bucket_of(race), BucketAction::Drop);
+            let bucket = bucket_of(race);
+            let action = BucketAction::Drop;
             let table = world.cluster.hosts[node].node.as_ref()?.inspect().buckets();
             let exists = table.iter().any(|e| e.name == bucket && e.is_in_use());
             exists.then_some(Request::Bucket(BucketRequest { bucket, action }))
         });
     }
 
-    /// The buckets that must keep their puts, with their keys.
-    fn kept(&self) -> impl Iterator<Item = (String, &[String])> {
-        let races = self.races.iter().enumerate();
-        let kept = races.filter(|(_, race)| !race.is_dropped && !race.acknowledged.is_empty());
-        kept.map(|(at, race)| (bucket_of(at), &race.acknowledged[..]))
+    /// Returns the buckets that have acknowledged puts and were not dropped, each with its keys.
+    fn retained_buckets(&self) -> impl Iterator<Item = (String, &[String])> {
+        self.races
+            .iter()
+            .enumerate()
+            .filter(|(_, race)| !race.is_dropped && !race.acknowledged.is_empty())
+            .map(|(index, race)| (bucket_of(index), &race.acknowledged[..]))
     }
 
     /// Checks that no node has retired the only layouts that store acknowledged puts.
     fn check_layouts(&self, world: &mut World) {
         let region = retiring_region(world);
         let has_region = |layout: &Layout| layout.regions().any(|name| name == region);
-        let nodes = || {
-            world
-                .cluster
-                .hosts
-                .iter()
-                .filter_map(|host| host.node.as_ref())
-        };
+        let nodes = || world.cluster.running();
         // A node that is behind may still use the layout of an earlier retirement.
         let latest = nodes()
             .map(Node::layouts)
@@ -173,20 +171,22 @@ impl RetirementWorkload {
         let is_retired = !latest.all().any(has_region)
             && nodes().all(|node| node.layouts().newest().version() <= latest.newest().version());
         let is_stalled = nodes().any(|node| !has_region(node.layouts().newest()));
-        let kept = self
-            .kept()
-            .next()
-            .filter(|_| !world.fault_log.has_lost_data());
-        let what = match kept {
+        let retained = if world.fault_log.has_lost_data() {
+            None
+        } else {
+            self.retained_buckets().next()
+        };
+        let counter = match retained {
             Some((bucket, _)) if is_retired => {
-                let why = format!("region '{region}' has retired with the only copies of {bucket}");
-                return world.violations.push(why);
+                let violation =
+                    format!("region '{region}' has retired with the only copies of {bucket}");
+                return world.violations.push(violation);
             }
             Some(_) if is_stalled => "retirement stalled",
             None if is_retired => "region retired",
             _ => return,
         };
-        world.count(what);
+        world.count(counter);
     }
 }
 
@@ -200,7 +200,8 @@ impl Workload for RetirementWorkload {
             return;
         }
         world.schedule(STEP_US, Event::Begin(CALLERS, client));
-        let (race, step) = ((self.steps / STEPS) as usize, self.steps % STEPS);
+        let race = (self.steps / STEPS) as usize;
+        let step = self.steps % STEPS;
         self.steps += 1;
         self.check_layouts(world);
         if step == 0 {
@@ -209,7 +210,7 @@ impl Workload for RetirementWorkload {
         }
         if step == self.starts[0] {
             self.send(world, String::new(), Op::Other, |world, node| {
-                world.cluster.layout_request(node, false)
+                world.cluster.region_change_request(node, false)
             });
         }
         if step == self.starts[1] {
@@ -222,31 +223,29 @@ impl Workload for RetirementWorkload {
             });
         }
         if step < PUT_STEPS {
-            return self.use_bucket(world, race);
+            return self.put_or_list(world, race);
         }
-        // A bucket that stays would make the next retirement fail at once.
+        // A leftover bucket would make the next retirement fail immediately.
         let drops = step == PUT_STEPS && self.rng.random_bool(0.5)
             || step == STEPS - 20 && race as u64 + 1 < RACES;
-        if drops || self.races[race].is_dropped && step % 5 == 0 {
+        if drops || self.races[race].is_dropped && step.is_multiple_of(5) {
             self.drop_bucket(world, race);
         }
-        if step >= RETURN_STEP && step % 5 == 0 {
+        if step >= RETURN_STEP && step.is_multiple_of(5) {
             self.send(world, String::new(), Op::Other, |world, node| {
-                world.cluster.layout_request(node, true)
+                world.cluster.region_change_request(node, true)
             });
         }
     }
 
     fn on_response(&mut self, world: &mut World, reply: NodeResponse) {
-        let sent = self.log.responded(world.now, reply.caller, &reply.response);
+        let sent = self
+            .log
+            .record_response(world.now, reply.caller, &reply.response);
         match (sent.op, &reply.response) {
             (Op::Put { race, generation }, Response::Keys(_)) => {
                 // After a crash, the node may have forgotten the bucket, and used the defaults.
-                let mut nodes = world
-                    .cluster
-                    .hosts
-                    .iter()
-                    .filter_map(|host| host.node.as_ref());
+                let mut nodes = world.cluster.running();
                 let bucket = bucket_of(race);
                 if nodes.any(|node| {
                     node.inspect()
@@ -263,8 +262,8 @@ impl Workload for RetirementWorkload {
             {
                 let mut expected = self.races[race].acknowledged[..keys].iter();
                 if let Some(key) = expected.find(|key| !page.keys.contains(key)) {
-                    let why = format!("a listing of {} lacks {key}", bucket_of(race));
-                    world.violations.push(why);
+                    let violation = format!("a listing of {} lacks {key}", bucket_of(race));
+                    world.violations.push(violation);
                 }
             }
             _ => {}
@@ -277,7 +276,7 @@ impl Workload for RetirementWorkload {
 
     fn keys(&self) -> Vec<(String, String)> {
         let mut all = Vec::new();
-        for (bucket, keys) in self.kept() {
+        for (bucket, keys) in self.retained_buckets() {
             all.extend(keys.iter().map(|key| (bucket.clone(), key.clone())));
         }
         all
@@ -287,17 +286,18 @@ impl Workload for RetirementWorkload {
         if world.fault_log.has_lost_data() {
             return;
         }
-        for (bucket, keys) in self.kept() {
-            let found = export(world, &bucket);
+        for (bucket, keys) in self.retained_buckets() {
+            let found = list_all_keys(world, &bucket);
             if let Some(key) = keys.iter().find(|key| !found.contains(key)) {
-                let why = format!("the put of {key} in {bucket} was acknowledged, and is lost");
-                world.violations.push(why);
+                let violation =
+                    format!("the put of {key} in {bucket} was acknowledged, and is lost");
+                world.violations.push(violation);
             }
         }
     }
 }
 
-/// The region that retires.
+/// Returns the region that the operator removes.
 fn retiring_region(world: &World) -> &'static str {
     region_of(1, world.profile.regions)
 }

@@ -1,8 +1,8 @@
-//! Retry safety. Clients that send two writes to a key of their own, one after the other. They
-//! retry by the policy of the gateway and the Rust client ([`Write::retry`]).
+//! Checks retry safety. Each client sends two consecutive writes to its own key, and retries them
+//! with the policy of the gateway and the Rust client ([`Write::retry`]).
 //!
-//! A quarter of the seeds have this workload. If both writes were acknowledged, the key must end
-//! with the result of running them once and in order.
+//! Runs in a quarter of the seeds. If both writes were acknowledged, the key's final value must be
+//! the result of applying each of them once, in order.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,14 @@ use quorate_protocol::{BucketKind, Get, KeyResponse, Options, Quorum, Request, R
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
 
-use super::redis::{command, write_to};
+use super::redis::{change_write, command};
 use crate::clients::SKEW_US;
 use crate::history::Outcome;
 use crate::profile::{Mutant, Profile};
 use crate::random::stream;
-use crate::requests::{client_timeout_us, of_kind, reading, set_bucket, within};
+use crate::requests::{
+    client_timeout_us, header_with_timeout, properties_with_kind, read_options, set_bucket,
+};
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
@@ -29,10 +31,10 @@ const BUCKET_NAME: &str = "sequences-redis";
 /// The mean time between the starts of two clients, in microseconds.
 const GAP_US: u64 = 300_000;
 const TIMEOUT_MS: u32 = 1_500;
-/// How many requests a client sends at most.
+/// The maximum number of requests per client.
 const REQUESTS_MAX: u64 = 8;
 
-/// Two writes, a command that reads the key at rest, and its reply.
+/// Two writes, a command that reads the key after convergence, and its expected reply.
 type Script = ([&'static str; 2], &'static str, i64);
 
 const SCRIPTS: [Script; 3] = [
@@ -43,16 +45,16 @@ const SCRIPTS: [Script; 3] = [
 
 struct Client {
     script: Script,
-    /// The number of its writes that were acknowledged.
+    /// The number of acknowledged writes.
     acknowledged: usize,
-    /// The number of its requests that have ended.
+    /// The number of completed requests.
     requests: u64,
 }
 
 pub(crate) struct SequenceWorkload {
     rng: ChaCha12Rng,
     has_bucket: bool,
-    /// The clients by number. Each creation of the bucket takes a number, too.
+    /// The clients by number. Each attempt to create the bucket also uses up a number.
     clients: BTreeMap<usize, Client>,
 }
 
@@ -69,7 +71,7 @@ fn caller_of(number: usize, request: u64) -> u64 {
 }
 
 impl SequenceWorkload {
-    /// Creates the workload, if the seed has it.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
         let mut rng = stream(seed, 21);
         (rng.random_bool(0.25) || mutant == Some(Mutant::ResendAnyWrite)).then(|| {
@@ -81,7 +83,7 @@ impl SequenceWorkload {
         })
     }
 
-    /// The first write of a client that is not acknowledged yet.
+    /// Returns the client's first unacknowledged write.
     fn next_write(&self, number: usize) -> Write {
         let client = &self.clients[&number];
         let majority = Some(Quorum::Majority);
@@ -91,22 +93,28 @@ impl SequenceWorkload {
             ..Options::default()
         };
         let operation = command(client.script.0[client.acknowledged]);
-        let keys = vec![write_to(BUCKET_NAME, &key_of(number), &[operation])];
+        let keys = vec![change_write(BUCKET_NAME, &key_of(number), &[operation])];
         Write { keys, options }
     }
 
     fn send(&mut self, world: &mut World, caller: u64, request: Request) {
         let node = self.rng.random_range(0..world.cluster.hosts.len());
         let client_timeout_us = client_timeout_us(TIMEOUT_MS);
-        // Other faults rarely delay a request until after the next write. The calm profile does,
-        // because no other fault excuses a wrong value there.
+        // Faults rarely delay a request until after the next write, so the calm profile injects
+        // such delays. There, no other fault can excuse a wrong value.
         let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
         if may_delay && self.rng.random_bool(0.3) {
             world.schedule(GAP_US, Event::Return(caller, None));
-            let header = within(TIMEOUT_MS);
+            let header = header_with_timeout(TIMEOUT_MS);
             return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
         }
-        world.call(node, client_timeout_us, caller, within(TIMEOUT_MS), request);
+        world.call(
+            node,
+            client_timeout_us,
+            caller,
+            header_with_timeout(TIMEOUT_MS),
+            request,
+        );
     }
 }
 
@@ -124,7 +132,7 @@ impl Workload for SequenceWorkload {
             world.schedule(gap_us, Event::Begin(CALLERS, number + 1));
         }
         if !self.has_bucket {
-            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
+            let create = set_bucket(BUCKET_NAME, properties_with_kind(BucketKind::Redis));
             return self.send(world, caller_of(number, 0), create);
         }
         let client = self.clients.entry(number).or_insert(Client {
@@ -151,7 +159,7 @@ impl Workload for SequenceWorkload {
             return;
         };
         if caller != caller_of(number, client.requests) {
-            return; // The request has ended already.
+            return; // The request has already completed.
         }
         client.requests += 1;
         let pause_us = match outcome {
@@ -159,7 +167,7 @@ impl Workload for SequenceWorkload {
             Outcome::Ok if response == Some(number_reply(0)) => return,
             Outcome::Ok => {
                 client.acknowledged += 1;
-                // The next write is later by every clock.
+                // Wait long enough for the next write to be later according to every clock.
                 SKEW_US
             }
             Outcome::Fail => GAP_US,
@@ -181,18 +189,19 @@ impl Workload for SequenceWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        if world.fault_log.has_lost_track() || !world.keeps_all_data() {
+        if world.fault_log.has_unpredictable_values() || !world.has_kept_all_data() {
             return;
         }
         for (number, client) in self.clients.iter().filter(|(_, c)| c.acknowledged == 2) {
-            let ((writes, read, reply), key) = (client.script, key_of(*number));
+            let (writes, read, reply) = client.script;
+            let key = key_of(*number);
             let response = world.submit_and_wait(Request::Get(Get {
                 commands: Some(vec![command(read).encode()]),
-                ..Get::new(BUCKET_NAME, &key, reading(Quorum::All))
+                ..Get::new(BUCKET_NAME, &key, read_options(Quorum::All))
             }));
             if response != Some(number_reply(reply)) {
-                let why = format!("key {key}: after {writes:?}, {read} gave {response:?}");
-                world.violations.push(why);
+                let violation = format!("key {key}: after {writes:?}, {read} gave {response:?}");
+                world.violations.push(violation);
             }
             world.count("sequence checked");
         }

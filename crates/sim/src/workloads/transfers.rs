@@ -1,12 +1,12 @@
-//! The bank test. Redis clients that move amounts between two keys of a hash tag.
+//! The bank test: Redis clients transfer amounts between two keys with the same hash tag.
 //!
-//! A third of the seeds have this workload. The clients send the same requests as the Redis
-//! frontend. Each transfer subtracts from the key `from`, adds to the key `to`, and counts itself
-//! in the key `count`. So:
+//! Runs in a third of the seeds. The clients send the same requests as the Redis frontend. Each
+//! transfer subtracts from the key `from`, adds to `to`, and increments `count`. The invariants
+//! are:
 //!
 //! - After convergence, the two amounts add up to 0, unless a disk has lost data.
-//! - In one healthy region, they also do so for each client that reads them together.
-//! - In each healthy region, only one transfer with a condition succeeds for each count.
+//! - In a healthy single-region cluster, they also add up for a client that reads them together.
+//! - In each healthy region, only one conditional transfer succeeds per value of `count`.
 
 use std::collections::BTreeSet;
 
@@ -25,20 +25,20 @@ use super::log::{Log, LoggedRequest};
 use crate::history::Outcome;
 use crate::profile::Mutant;
 use crate::random::stream;
-use crate::requests::{draw_timeout_ms, of_kind, set_bucket};
+use crate::requests::{draw_timeout_ms, properties_with_kind, set_bucket};
 use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::Workload;
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 5 << 44;
 const BUCKET_NAME: &str = "transfers-redis";
 const KEYS: [&str; 3] = ["count", "from", "to"];
-/// How long the clients use a hash tag, in microseconds.
+/// How long the clients use a hash tag before moving to the next, in microseconds.
 const TAG_US: u64 = 6_000_000;
-/// How long the clients continue after the faults, in microseconds.
+/// How long the clients keep running after the faults end, in microseconds.
 const AFTER_FAULTS_US: u64 = 3_000_000;
 
 /// A client operation.
@@ -63,12 +63,13 @@ struct Op {
     task: Task,
     node: usize,
     reservation: Option<u32>,
-    /// The numbers and contexts of the first keys, from the earlier requests of the task.
+    /// The numbers and contexts that the task's earlier requests have read, in the order of
+    /// [`KEYS`].
     read: Vec<(i64, Bytes)>,
 }
 
 impl Op {
-    /// Whether this request reads one more key. Otherwise, it is the last one of its task.
+    /// Whether this request reads another key, as opposed to being the task's final request.
     fn reads_key(&self) -> bool {
         let reads = match self.task {
             Task::Script | Task::ReadingScript => KEYS.len(),
@@ -82,10 +83,10 @@ impl Op {
 /// The clients that make transfers.
 pub(crate) struct TransferWorkload {
     rng: ChaCha12Rng,
-    /// Whether there are no faults.
+    /// Whether the run is free of faults.
     is_calm: bool,
     log: Log<Op>,
-    /// The hash tags whose amounts did not add up for a client, with these amounts.
+    /// The hash tags for which a client read amounts that did not add up, with those amounts.
     torn: Vec<(String, Vec<i64>)>,
 }
 
@@ -93,16 +94,18 @@ fn key_of(tag: &str, name: &str) -> String {
     format!("{{{tag}}}:{name}")
 }
 
-fn number_in(text: &[u8]) -> Option<i64> {
+fn parse_number(text: &[u8]) -> Option<i64> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The number and the context in the response to a get. An absent key has the number 0.
-fn number_of(response: KeyResponse) -> Option<(i64, Bytes)> {
+/// Returns the number and context in a get response. An absent key counts as 0.
+fn number_and_context(response: KeyResponse) -> Option<(i64, Bytes)> {
     match response {
         KeyResponse::Absent => Some((0, Bytes::new())),
         KeyResponse::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
-            Ok(Value::Redis(RedisValue::String(text))) => Some((number_in(&text)?, crdt.context)),
+            Ok(Value::Redis(RedisValue::String(text))) => {
+                Some((parse_number(&text)?, crdt.context))
+            }
             _ => None,
         },
         _ => None,
@@ -116,13 +119,13 @@ fn number_in_reply(response: &KeyResponse) -> Option<i64> {
     };
     match &Reply::decode(replies).ok()?[..] {
         [Reply::Nil] => Some(0),
-        [Reply::Bulk(text)] => number_in(text),
+        [Reply::Bulk(text)] => parse_number(text),
         _ => None,
     }
 }
 
 impl TransferWorkload {
-    /// Creates the clients, if the seed has this workload.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
         let mut rng = stream(seed, 11);
         rng.random_bool(1.0 / 3.0).then(|| TransferWorkload {
@@ -133,29 +136,31 @@ impl TransferWorkload {
         })
     }
 
-    /// The last request of a task, with a part for each key.
-    fn writes(&mut self, tag: &str, op: &Op, mutant: Option<Mutant>) -> Vec<KeyWrite> {
+    /// Draws the per-key writes of a task's final request.
+    fn draw_writes(&mut self, tag: &str, op: &Op, mutant: Option<Mutant>) -> Vec<KeyWrite> {
         let by = self.rng.random_range(1..=9);
         let lines = match op.task {
             Task::Mget | Task::ReadingScript => ["GET"; 3].map(str::to_owned),
             _ => [1, -by, by].map(|by| format!("INCRBY {by}")),
         };
         let is_ignored = op.task == Task::Watch && mutant == Some(Mutant::IgnoreWatch);
-        let write = |(at, line): (usize, String)| {
-            let command = KeyCommand::parse(&line).expect("a known command");
-            let command = command.in_transaction(op.task == Task::Multi);
+        let mut writes = Vec::new();
+        for (index, line) in lines.iter().enumerate() {
+            let command = KeyCommand::parse(line)
+                .expect("a known command")
+                .in_transaction(op.task == Task::Multi);
             let change = Action::Change(Change {
                 operations: vec![Operation::Redis(command).encode()],
                 ..Change::default()
             });
-            let read = op.read.get(at).filter(|_| !is_ignored);
-            KeyWrite {
+            let read = if is_ignored { None } else { op.read.get(index) };
+            writes.push(KeyWrite {
                 condition: read.map(|_| Condition::Unchanged),
                 context: read.map(|(_, context)| context.clone()),
-                ..KeyWrite::new(BUCKET_NAME, key_of(tag, KEYS[at]), change)
-            }
-        };
-        lines.into_iter().enumerate().map(write).collect()
+                ..KeyWrite::new(BUCKET_NAME, key_of(tag, KEYS[index]), change)
+            });
+        }
+        writes
     }
 
     /// Sends the next request of a task.
@@ -165,48 +170,53 @@ impl TransferWorkload {
             ..Options::default()
         };
         let requests = if op.task == Task::CreateBucket {
-            vec![set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis))]
+            vec![set_bucket(
+                BUCKET_NAME,
+                properties_with_kind(BucketKind::Redis),
+            )]
         } else if op.reads_key() {
             options.before_write = true;
             let key = key_of(&tag, KEYS[op.read.len()]);
             vec![Request::Get(Get::new(BUCKET_NAME, key, options))]
         } else {
-            let mut keys = self.writes(&tag, &op, world.profile.mutant);
+            let mut keys = self.draw_writes(&tag, &op, world.profile.mutant);
             let tears = op.task == Task::Script && world.profile.mutant == Some(Mutant::TearScript);
             let rest = tears.then(|| keys.split_off(2));
             let batches = [keys].into_iter().chain(rest);
-            let write = |keys| Request::Write(Write { keys, options });
-            batches.map(write).collect()
+            batches
+                .map(|keys| Request::Write(Write { keys, options }))
+                .collect()
         };
-        for (at, request) in requests.into_iter().enumerate() {
+        for (index, request) in requests.into_iter().enumerate() {
             // The second part of a torn script does not count as another success.
-            let op = match at {
+            let op = match index {
                 0 => op.clone(),
                 _ => Op {
                     task: Task::Multi,
                     ..op.clone()
                 },
             };
-            let (node, timeout_ms) = (op.node, draw_timeout_ms(&mut self.rng));
+            let node = op.node;
+            let timeout_ms = draw_timeout_ms(&mut self.rng);
             self.log
                 .send(world, node, timeout_ms, tag.clone(), op, request);
         }
     }
 
-    /// Checks that each count has let one conditional transfer succeed in each region.
+    /// Checks that at most one conditional transfer succeeded per region and value of `count`.
     fn check_conditions(&self, regions: usize) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let done = self.log.sent.iter().filter(|sent| {
             matches!(sent.op.task, Task::Script | Task::Watch)
-                && sent.is_done()
+                && sent.is_acknowledged()
                 && !sent.op.reads_key()
         });
-        let again = done.filter(|LoggedRequest { key, op, .. }| {
+        let duplicates = done.filter(|LoggedRequest { key, op, .. }| {
             !seen.insert((key, region_of(op.node, regions), op.read[0].0))
         });
-        let why =
-            |sent: &LoggedRequest<Op>| format!("{sent:?} has succeeded, but its count had changed");
-        again.map(why).collect()
+        duplicates
+            .map(|sent| format!("{sent:?} has succeeded, but its count had changed"))
+            .collect()
     }
 
     fn tags(&self) -> BTreeSet<String> {
@@ -231,7 +241,7 @@ impl Workload for TransferWorkload {
             return;
         }
         let rng = &mut self.rng;
-        let (task, tag, gap_us) = if self.log.sent.iter().any(LoggedRequest::is_done) {
+        let (task, tag, gap_us) = if self.log.sent.iter().any(LoggedRequest::is_acknowledged) {
             (
                 [Multi, Script, Watch, Watch, Mget, ReadingScript][rng.random_range(0..6)],
                 format!("t{}", world.now / TAG_US),
@@ -259,13 +269,14 @@ impl Workload for TransferWorkload {
             caller, response, ..
         }: NodeResponse,
     ) {
-        let sent = self.log.responded(world.now, caller, &response);
-        let (tag, mut op) = (sent.key.clone(), sent.op.clone());
+        let sent = self.log.record_response(world.now, caller, &response);
+        let tag = sent.key.clone();
+        let mut op = sent.op.clone();
         let Response::Keys(mut responses) = response else {
             return;
         };
         let numbers: Option<Vec<i64>> = match op.task {
-            _ if op.reads_key() => match responses.pop().and_then(number_of) {
+            _ if op.reads_key() => match responses.pop().and_then(number_and_context) {
                 Some(read) => {
                     op.read.push(read);
                     return self.send(world, tag, op);
@@ -284,9 +295,10 @@ impl Workload for TransferWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let of_hash_tag =
-            |tag: String| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name)));
-        self.tags().into_iter().flat_map(of_hash_tag).collect()
+        self.tags()
+            .into_iter()
+            .flat_map(|tag| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name))))
+            .collect()
     }
 
     fn check(&mut self, world: &mut World) {
@@ -297,21 +309,25 @@ impl Workload for TransferWorkload {
         if self.is_calm || are_healthy {
             let regions = world.profile.regions;
             world.violations.extend(self.check_conditions(regions));
-            let torn = self.torn.iter().filter(|_| regions == 1);
-            let torn = torn.map(|(tag, all)| format!("hash tag {tag}: a client has read {all:?}"));
-            world.violations.extend(torn);
+            if regions == 1 {
+                for (tag, amounts) in &self.torn {
+                    world
+                        .violations
+                        .push(format!("hash tag {tag}: a client has read {amounts:?}"));
+                }
+            }
         }
-        if world.fault_log.has_lost_track() || !world.keeps_all_data() {
+        if world.fault_log.has_unpredictable_values() || !world.has_kept_all_data() {
             return;
         }
         for tag in self.tags() {
             let amounts = ["from", "to"].map(|name| {
                 let response = world.read_at_rest(BUCKET_NAME, &key_of(&tag, name))?;
-                Some(number_of(response.of_key().ok()?)?.0)
+                Some(number_and_context(response.of_key().ok()?)?.0)
             });
             if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
-                let why = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");
-                world.violations.push(why);
+                let violation = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");
+                world.violations.push(violation);
             }
         }
         let done = self.log.count(Outcome::Ok);

@@ -3,8 +3,8 @@
 //! Each actor owns its state. Actors interact only through the [`World`], [`Observation`]s and
 //! [`ActorRequirement`]s, so any workload can run with any fault.
 //!
-//! An actor leaves the registry while it runs. Meanwhile it misses its timers, responses and
-//! observations, so it may advance the time only if it expects none.
+//! An actor is taken out of the registry while it runs, and misses its timers, responses and
+//! observations during that time. It may therefore advance the clock only if it expects none.
 
 use std::any::{Any, TypeId};
 
@@ -18,21 +18,21 @@ use crate::history::{Kind, Operation};
 
 /// A group of clients, with its own buckets and checks.
 pub(crate) trait Workload {
-    /// The lowest caller id of its requests. It also identifies the workload.
+    /// Returns the lowest caller id of the workload's requests, which also identifies the workload.
     fn callers(&self) -> u64;
 
-    /// Plans the first requests.
+    /// Schedules the first requests.
     fn start(&mut self, world: &mut World) {
         world.schedule(START_US, Event::Begin(self.callers(), 0));
     }
 
-    /// A client begins its next operation.
+    /// Starts a client's next operation.
     fn begin(&mut self, world: &mut World, client: usize);
 
-    /// A node has responded to a request.
+    /// Handles a response at the moment when a node emits it.
     fn on_response(&mut self, _: &mut World, _: NodeResponse) {}
 
-    /// A client that [waits](World::call) gets its response, or gives up if there is none.
+    /// Completes a [`World::call`], with `None` if the client timed out.
     fn on_return(&mut self, _: &mut World, _caller: u64, _: Option<Response>) {}
 
     /// Reacts to an event in the world.
@@ -41,7 +41,7 @@ pub(crate) trait Workload {
     /// Inspects a message before its delivery. A mutant may modify it.
     fn on_delivery(&mut self, _: &mut World, _from: usize, _to: usize, _: &mut Message) {}
 
-    /// Whether the run must allow for this.
+    /// Whether the workload currently has this requirement.
     fn needs(&self, _: ActorRequirement) -> bool {
         false
     }
@@ -72,12 +72,12 @@ pub(crate) trait Fault: Any {
     /// Reacts to an event in the world.
     fn observe(&mut self, _: &mut World, _: Observation<'_>) {}
 
-    /// Whether the run must allow for this.
+    /// Whether the fault currently has this requirement.
     fn needs(&self, _: ActorRequirement) -> bool {
         false
     }
 
-    /// Completes or reverts the fault after [`World::heal`]. May advance the time.
+    /// Completes or reverts the fault after [`World::heal`]. May advance the clock.
     fn heal(&mut self, _: &mut World) {}
 }
 
@@ -121,9 +121,9 @@ pub(crate) enum Observation<'a> {
     Healed,
     /// All replicas have converged.
     Converged,
-    /// All clients have ended, and no request may be open.
+    /// All clients have finished, and no request may be pending.
     Quiescent,
-    /// The run is over.
+    /// The run has finished.
     Finished,
 }
 
@@ -147,27 +147,27 @@ pub(crate) enum SyncPoint {
 /// An actor's requirements on the run or on other actors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ActorRequirement {
-    /// The clock of only one node jumps.
+    /// At most one node's clock may jump.
     OneWrongClock,
-    /// Faults continue, because the clients have not finished.
+    /// The fault phase must continue, because the clients have not finished.
     TimeToWork,
-    /// The faults continue, because the history is too short.
+    /// The fault phase must continue, because the history is too short.
     MoreOperations,
     /// Scripted faults wait for [`SyncPoint::Inject`] instead of starting by themselves.
     FaultCues,
-    /// Clients that can pause begin no new requests.
+    /// Pausable clients must not start new requests.
     IdleClients,
-    /// Such clients still have requests in flight.
+    /// Pausable clients still have requests in flight.
     TimeToDrain,
-    /// The operator waits, because the first buckets do not exist yet.
+    /// Operators must wait, because the first buckets do not exist yet.
     TimeToCreate,
-    /// After the faults, the operator has time to apply its last layout.
+    /// After the faults, the operator needs time to apply its last layout.
     TimeToApply,
-    /// After the faults, nodes have time to drop expired values.
+    /// After the faults, nodes need time to remove expired values.
     TimeToExpire,
-    /// After the faults, nodes have time to compare their bucket tables.
+    /// After the faults, nodes need time to compare their bucket tables.
     TimeToCompareTables,
-    /// At rest, watchers have time to read without a notification.
+    /// At rest, watchers need time to catch up without a notification.
     TimeToWatch,
 }
 
@@ -189,7 +189,11 @@ fn owns_caller(workload: &dyn Workload, caller: u64) -> bool {
 impl ActorRegistry {
     pub(crate) fn add_workload(&mut self, workload: impl Workload + 'static) {
         let callers = workload.callers();
-        assert_eq!(self.unused_callers(callers), callers, "caller ids overlap");
+        assert_eq!(
+            self.first_unused_caller_id(callers),
+            callers,
+            "caller ids overlap"
+        );
         self.workloads.push(Some(Box::new(workload)));
     }
 
@@ -201,16 +205,22 @@ impl ActorRegistry {
         self.checkers.push(Some(Box::new(checker)));
     }
 
-    /// The first range of caller ids, from this one on, that no workload uses.
-    pub(crate) fn unused_callers(&self, mut callers: u64) -> u64 {
-        while self.workloads().any(|one| owns_caller(one, callers)) {
+    /// Returns the first caller id range, starting at `callers`, that no workload uses.
+    pub(crate) fn first_unused_caller_id(&self, mut callers: u64) -> u64 {
+        while self
+            .workloads()
+            .any(|workload| owns_caller(workload, callers))
+        {
             callers += 1 << CALLER_BITS;
         }
         callers
     }
 
     pub(crate) fn workloads(&self) -> impl Iterator<Item = &dyn Workload> {
-        self.workloads.iter().flatten().map(|one| &**one as _)
+        self.workloads
+            .iter()
+            .flatten()
+            .map(|workload| &**workload as _)
     }
 
     pub(crate) fn needs(&self, need: ActorRequirement) -> bool {
@@ -241,11 +251,11 @@ impl ActorRegistry {
         caller: u64,
         act: impl FnOnce(&mut dyn Workload, &mut World),
     ) {
-        for at in 0..world.actors.workloads.len() {
-            let entry = &mut world.actors.workloads[at];
-            if let Some(mut workload) = entry.take_if(|one| owns_caller(&**one, caller)) {
+        for index in 0..world.actors.workloads.len() {
+            let entry = &mut world.actors.workloads[index];
+            if let Some(mut workload) = entry.take_if(|workload| owns_caller(&**workload, caller)) {
                 act(&mut *workload, world);
-                world.actors.workloads[at] = Some(workload);
+                world.actors.workloads[index] = Some(workload);
                 return;
             }
         }
@@ -282,10 +292,10 @@ impl ActorRegistry {
         list: impl Fn(&mut ActorRegistry) -> &mut Vec<Option<Box<T>>>,
         mut act: impl FnMut(&mut T, &mut World),
     ) {
-        for at in 0..list(&mut world.actors).len() {
-            if let Some(mut actor) = list(&mut world.actors)[at].take() {
+        for index in 0..list(&mut world.actors).len() {
+            if let Some(mut actor) = list(&mut world.actors)[index].take() {
                 act(&mut actor, world);
-                list(&mut world.actors)[at] = Some(actor);
+                list(&mut world.actors)[index] = Some(actor);
             }
         }
     }

@@ -3,8 +3,8 @@
 //! Events wait in one queue for the CPU of their node. Like a server, the simulator runs admission
 //! control in front of the node, and reports the queueing delay to it.
 //!
-//! Faults cause much longer queues. So `overload-faults` also models how a server handles a
-//! backlog: it drops overdue requests of peers, begins few new requests, and reports saturation.
+//! Faults cause much longer queues, so `overload-faults` also models how a server handles a
+//! backlog: it drops expired peer requests, admits few new requests, and reports saturation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,9 +17,9 @@ use super::events::Event;
 
 /// The CPU time for any event, including the rejection of a request.
 pub(crate) const EVENT_US: u64 = 20;
-/// The further CPU time for a request of a client or of a node, or for a step of background work.
+/// The additional CPU time for a client or peer request, or for a step of background work.
 pub(crate) const WORK_US: u64 = 300;
-/// The longest iteration of a server's event loop. Events that wait longer are a backlog.
+/// The maximum duration of a server's event loop iteration. Events that wait longer form a backlog.
 pub(crate) const ITERATION_US: u64 = 5_000;
 const DISK_BYTES_PER_US: u64 = 20;
 const LINK_BYTES_PER_US: u64 = 10;
@@ -27,7 +27,7 @@ const LINK_BYTES_PER_US: u64 = 10;
 /// The queues of one node.
 #[derive(Default)]
 pub(crate) struct NodeQueues {
-    /// The events that wait for the CPU, each with its arrival.
+    /// The events waiting for the CPU, each with its arrival time.
     pub(super) events: VecDeque<(u64, Event)>,
     pub(super) is_running: bool,
     /// The CPU time of the current event so far.
@@ -42,9 +42,11 @@ pub(crate) struct NodeQueues {
 }
 
 impl NodeQueues {
-    /// Discards the queues of a crashed process. `missed` has the events of its pause, if any.
+    /// Discards the queues of a crashed process. `missed` holds the events deferred during a pause.
     pub(super) fn crash(&mut self, missed: &[Event]) {
-        self.is_running &= !missed.iter().any(|one| matches!(one, Event::CpuFree(_)));
+        self.is_running &= !missed
+            .iter()
+            .any(|event| matches!(event, Event::CpuFree(_)));
         self.events.clear();
         self.admission = AdmissionController::default();
         self.permits.clear();
@@ -55,21 +57,21 @@ impl NodeQueues {
         self.cost_us += cost.as_micros() as u64;
     }
 
-    /// The time until a message has left the node, in microseconds.
+    /// Queues a message on the outgoing link, and returns the microseconds until it is fully sent.
     pub(super) fn transmit(&mut self, now: u64, message: &Message) -> u64 {
-        let took = message.encode().len() as u64 / LINK_BYTES_PER_US;
-        self.link_free_at = self.link_free_at.max(now) + took;
+        let duration_us = message.encode().len() as u64 / LINK_BYTES_PER_US;
+        self.link_free_at = self.link_free_at.max(now) + duration_us;
         self.link_free_at - now
     }
 
-    /// The time to write the new commits, in microseconds.
+    /// Returns the time needed to write the new commits to disk, in microseconds.
     pub(super) fn write(&mut self, disk: &MemoryDisk) -> u64 {
         let before = std::mem::replace(&mut self.disk_bytes, disk.committed_bytes());
         // A replaced disk starts a new count.
         self.disk_bytes.saturating_sub(before) / DISK_BYTES_PER_US
     }
 
-    /// Ends a request. `response` is `None` if its client has left.
+    /// Releases a request's admission permit. `response` is `None` if its client has disconnected.
     pub(super) fn finish(&mut self, now: u64, caller: Caller, response: Option<&Response>) {
         match (self.permits.remove(&caller).flatten(), response) {
             (Some(permit), Some(response)) => self.admission.finish(Time(now), permit, response),
@@ -79,7 +81,7 @@ impl NodeQueues {
     }
 }
 
-/// The CPU time of an input.
+/// Returns the CPU time that handling an input takes.
 pub(crate) fn cost_of(input: &Input) -> Duration {
     Duration::from_micros(match input {
         Input::Message(_, Message::Reply(..) | Message::Response(..)) => 0,

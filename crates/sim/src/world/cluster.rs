@@ -24,16 +24,16 @@ pub(crate) const SECRET: [u8; 32] = [7; 32];
 pub(crate) struct Cluster {
     profile: Profile,
     pub(crate) hosts: Vec<Host>,
-    /// One for each node, if work has a cost.
+    /// The queues of each node. Empty unless the profile uses the cost model.
     pub(super) capacities: Vec<NodeQueues>,
     /// The nodes that do not start: they are permanently lost, removed, or not enrolled yet.
     pub(crate) gone: BTreeSet<usize>,
     /// The layout with which the cluster was founded.
     pub(crate) first_layout: Layout,
-    /// A layout whose change is complete: the first one while faults happen, the last one after
-    /// healing.
+    /// A layout whose change is complete: the first one during the fault phase, and the last one
+    /// after healing.
     pub(crate) settled_layout: Layout,
-    /// The number of replicas of each key. With alterations, it is the fewest that a layout has.
+    /// The number of replicas per key. With alterations, the minimum that any layout may have.
     pub(crate) n: usize,
     /// The number of machines in each region. Several nodes may share a machine.
     pub(crate) machines: usize,
@@ -44,17 +44,26 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates a cluster whose hosts do not exist yet.
     pub(crate) fn new(profile: &Profile, layout: Layout, machines: usize) -> Self {
-        let (nodes, copies) = (layout.nodes().len(), usize::from(profile.copies));
-        let of_region = |region| (region..nodes).step_by(profile.regions).count();
-        let limited = (0..nodes + profile.spares).filter(|_| profile.overload);
+        let nodes = layout.nodes().len();
+        let copies = usize::from(profile.copies);
+        let nodes_in_region = |region| (region..nodes).step_by(profile.regions).count();
+        let capacities = if profile.overload {
+            (0..nodes + profile.spares)
+                .map(|_| NodeQueues::default())
+                .collect()
+        } else {
+            Vec::new()
+        };
         Cluster {
             profile: profile.clone(),
             hosts: Vec::new(),
-            capacities: limited.map(|_| NodeQueues::default()).collect(),
+            capacities,
             gone: BTreeSet::new(),
             first_layout: layout.clone(),
             settled_layout: layout,
-            n: (0..profile.regions).map(|r| of_region(r).min(copies)).sum(),
+            n: (0..profile.regions)
+                .map(|region| nodes_in_region(region).min(copies))
+                .sum(),
             machines,
             limits: Limits::default(),
         }
@@ -65,7 +74,7 @@ impl Cluster {
         self.first_layout.nodes().len() + self.profile.spares
     }
 
-    /// The clock skew for which nodes allow before they delete expired values.
+    /// Returns the clock skew that nodes allow for before deleting expired values.
     pub(crate) fn ttl_skew_us(&self) -> u64 {
         self.limits.ttl_skew_max.as_micros() as u64
     }
@@ -80,14 +89,14 @@ impl Cluster {
         host.node.as_ref().map(|_| host.epoch)
     }
 
-    /// The nodes that faults may hit. In `lifecycle`, most hosts have no node.
+    /// Returns the nodes that faults may target. In `lifecycle`, most hosts have no node installed.
     pub(crate) fn installed(&self) -> Vec<usize> {
-        let all = 0..self.hosts.len();
-        all.filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
+        (0..self.hosts.len())
+            .filter(|i| !self.profile.lifecycle || !self.gone.contains(i))
             .collect()
     }
 
-    pub(crate) fn all_installed_run(&self) -> bool {
+    pub(crate) fn all_installed_are_running(&self) -> bool {
         self.running().count() == self.installed().len()
     }
 
@@ -153,8 +162,8 @@ impl Cluster {
         config
     }
 
-    /// The limit for the tombstones that the overwrites of a node carry. With 0, garbage collection
-    /// purges the tombstones of all replaced values. In some seeds, all nodes have this limit.
+    /// Returns the size limit for the tombstones that a node's overwrites carry. With 0, which some
+    /// seeds use on all nodes, garbage collection purges the tombstones of all replaced values.
     fn carried_tombstone_bytes_max(&self, variant: usize) -> usize {
         // Late merges are dangerous mostly for tombstones that do not travel with their values.
         let has_late_merges = self.profile.focus == Some(TargetScenario::LateMerges);
@@ -173,36 +182,40 @@ impl Cluster {
             ..self.config(i)
         };
         let disk = disk.copy();
-        // A corrupt hint becomes readable again when the faults end, so it counts as a copy.
+        // A corrupt hint becomes readable again when the faults end, so include it.
         disk.heal(Family::Hints);
         let storage = disk.open();
         Node::new(config, self.configured_layout(), Box::new(storage), [0; 32])
             .expect("a valid node")
     }
 
-    /// Whether the driver sends this message. A real one knows the levels of the other process from
-    /// the handshake.
+    /// Whether the receiver's feature level permits this message. A real driver learns that level
+    /// from the handshake.
     pub(crate) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
         let level = quorate_node::max_feature_level(self.hosts[to].feature_levels);
         let sender = self.hosts[from].node.as_ref();
         sender.is_none_or(|node| node.may_send(message, level))
     }
 
-    /// All nodes on the machine of this node.
-    pub(crate) fn on_machine_of(&self, node: usize) -> Vec<usize> {
+    /// Returns all nodes that share a machine with `node`, including itself.
+    pub(crate) fn nodes_on_same_machine(&self, node: usize) -> Vec<usize> {
         let first = |node| first_on_machine(node, self.profile.regions, self.machines);
-        let all = 0..self.hosts.len();
-        all.filter(|other| first(*other) == first(node)).collect()
+        (0..self.hosts.len())
+            .filter(|other| first(*other) == first(node))
+            .collect()
     }
 
-    /// The number of machines on which these nodes are.
-    pub(crate) fn machines_of<'a>(&self, nodes: impl IntoIterator<Item = &'a usize>) -> usize {
-        let first = |node: &usize| first_on_machine(*node, self.profile.regions, self.machines);
-        nodes.into_iter().map(first).collect::<BTreeSet<_>>().len()
+    /// Returns the number of distinct machines that host these nodes.
+    pub(crate) fn count_machines<'a>(&self, nodes: impl IntoIterator<Item = &'a usize>) -> usize {
+        nodes
+            .into_iter()
+            .map(|node| first_on_machine(*node, self.profile.regions, self.machines))
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// Whether two nodes are in different regions.
-    pub(crate) fn is_far(&self, one: usize, other: usize) -> bool {
+    pub(crate) fn is_cross_region(&self, one: usize, other: usize) -> bool {
         let regions = self.profile.regions;
         region_of(one, regions) != region_of(other, regions)
     }
@@ -226,11 +239,10 @@ impl Cluster {
         }
     }
 
-    /// Whether all nodes use the latest layout, and no change is under way.
-    pub(crate) fn no_change_is_left(&self) -> bool {
+    /// Whether all nodes use the latest layout, and no change is in progress.
+    pub(crate) fn is_layout_settled(&self) -> bool {
         let latest = self.layouts().pop().map(|l| l.version());
-        let mut nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
-        nodes.all(|node| {
+        self.running().all(|node| {
             let known = node.layouts();
             known.changes.is_empty() && Some(known.current.version()) == latest
         })
@@ -238,8 +250,8 @@ impl Cluster {
 
     /// Whether a running node uses a layout with this node.
     pub(crate) fn is_in_a_live_layout(&self, i: usize) -> bool {
-        let mut nodes = self.running();
-        nodes.any(|node| node.layouts().node(NodeId(i as u64)).is_some())
+        self.running()
+            .any(|node| node.layouts().node(NodeId(i as u64)).is_some())
     }
 
     /// Whether any node still uses a layout with lost members.
@@ -249,7 +261,7 @@ impl Cluster {
     }
 
     /// The keyspace of [`BUCKET`].
-    pub(crate) fn default_set(&self) -> Keyspace {
+    pub(crate) fn default_keyspace(&self) -> Keyspace {
         Keyspace::new(self.profile.copies, None).expect("a valid keyspace")
     }
 
@@ -262,20 +274,21 @@ impl Cluster {
             all.extend(older.filter_map(|(_, properties)| properties));
             all.extend(entry.properties);
         }
-        let mut sets = Vec::new();
+        let mut keyspaces = Vec::new();
         for properties in all {
-            let set = properties.keyspace(self.profile.copies);
-            let set = set.expect("nodes have checked it");
-            if !sets.contains(&set) {
-                sets.push(set);
+            let keyspace = properties
+                .keyspace(self.profile.copies)
+                .expect("nodes have checked it");
+            if !keyspaces.contains(&keyspace) {
+                keyspaces.push(keyspace);
             }
         }
-        sets
+        keyspaces
     }
 
     /// The primaries of a partition according to one layout.
     pub(crate) fn replicas_in(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
-        let preference = layout.preference(partition, &self.default_set());
+        let preference = layout.preference(partition, &self.default_keyspace());
         preference
             .primaries
             .iter()
@@ -283,7 +296,7 @@ impl Cluster {
             .collect()
     }
 
-    /// The replicas of a key. Of each bucket, the last of these entries counts.
+    /// Returns the replicas of a key, using the last entry for its bucket in `buckets`.
     pub(crate) fn replicas_in_bucket(
         &self,
         buckets: &[BucketEntry],
@@ -291,14 +304,16 @@ impl Cluster {
         key: &str,
     ) -> Vec<usize> {
         let entry = buckets.iter().rfind(|entry| entry.name == bucket);
-        let properties = entry.and_then(|entry| entry.properties.clone());
-        let properties = properties.unwrap_or_default();
-        let set = properties.keyspace(self.profile.copies);
-        let set = set.expect("nodes have checked it");
+        let properties = entry
+            .and_then(|entry| entry.properties.clone())
+            .unwrap_or_default();
+        let keyspace = properties
+            .keyspace(self.profile.copies)
+            .expect("nodes have checked it");
         let grouping = KeyGrouping::new(properties.kind.name(), properties.group_by.as_deref());
-        let (bucket, key) = grouping.placed_by(bucket, key);
+        let (bucket, key) = grouping.partition_key(bucket, key);
         let partition = self.settled_layout.partition_of(bucket, &key);
-        self.replicas_of_keyspace(partition, &set)
+        self.replicas_of_keyspace(partition, &keyspace)
     }
 
     /// The primaries of a key in all layouts that any node uses.
@@ -306,17 +321,17 @@ impl Cluster {
         self.replicas_of_partition(self.settled_layout.partition_of(BUCKET, key.as_bytes()))
     }
 
-    /// The primaries of a partition in all layouts that any node uses, those of the latest first.
+    /// Returns a partition's primaries in all layouts in use, those of the latest layout first.
     pub(crate) fn replicas_of_partition(&self, partition: Partition) -> Vec<usize> {
-        self.replicas_of_keyspace(partition, &self.default_set())
+        self.replicas_of_keyspace(partition, &self.default_keyspace())
     }
 
-    /// The same for a bucket with this keyspace.
-    fn replicas_of_keyspace(&self, partition: Partition, set: &Keyspace) -> Vec<usize> {
+    /// Like [`Cluster::replicas_of_partition`], for any keyspace.
+    fn replicas_of_keyspace(&self, partition: Partition, keyspace: &Keyspace) -> Vec<usize> {
         // Nodes may use several layouts. Include the replicas of each.
         let mut replicas = Vec::new();
         for layout in self.layouts().iter().rev() {
-            let primaries = layout.preference(partition, set).primaries;
+            let primaries = layout.preference(partition, keyspace).primaries;
             for replica in primaries.iter().map(|id| id.0 as usize) {
                 if !replicas.contains(&replica) {
                     replicas.push(replica);
@@ -326,20 +341,24 @@ impl Cluster {
         replicas
     }
 
-    /// The generations to which a context of a bucket may belong, the likely ones first.
+    /// Returns the bucket generations to which a context may belong, most likely first.
     pub(crate) fn possible_generations(&self, bucket: &str) -> impl Iterator<Item = u32> {
-        let nodes = self.hosts.iter().filter_map(|host| host.node.as_ref());
-        nodes
+        self.running()
             .map(move |node| node.generation_of(bucket))
             .chain(0..1 << 20)
     }
 
     /// A request for a layout with the nodes of all regions, or only of [`HOME`]. `None` if this
     /// node is down, or if its latest layout already has these nodes.
-    pub(crate) fn layout_request(&self, node: usize, has_all_regions: bool) -> Option<Request> {
+    pub(crate) fn region_change_request(
+        &self,
+        node: usize,
+        has_all_regions: bool,
+    ) -> Option<Request> {
         let newest = self.hosts[node].node.as_ref()?.layouts().newest();
-        let spec = |i| node_spec(i, 1, self.profile.regions, self.machines);
-        let mut nodes = Vec::from_iter((0..self.hosts.len()).map(spec));
+        let mut nodes: Vec<_> = (0..self.hosts.len())
+            .map(|i| node_spec(i, 1, self.profile.regions, self.machines))
+            .collect();
         nodes.retain(|node| has_all_regions || node.region == HOME);
         (nodes.len() != newest.nodes().len()).then(|| {
             Request::Apply(Box::new(ApplyLayoutRequest {

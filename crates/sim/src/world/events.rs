@@ -7,8 +7,7 @@ use quorate_node::Caller;
 use quorate_protocol::{Header, Message, Request, Response};
 use quorate_storage::CommitSeq;
 
-/// An event of the simulation. Events with an epoch concern only that run of the node. They are
-/// dropped if the node has restarted since.
+/// A simulation event. An event with an epoch is dropped if its node has restarted since.
 pub(crate) enum Event {
     Deliver {
         from: usize,
@@ -26,11 +25,11 @@ pub(crate) enum Event {
         header: Header,
         request: Box<Request>,
     },
-    /// A node, in this epoch, learns that the client of a request is gone.
+    /// A node (in the given epoch) learns that a request's client has disconnected.
     Leave(usize, u64, Caller),
     /// A client begins its next operation. The first number identifies its workload.
     Begin(u64, usize),
-    /// The client with this caller id gets its response, or gives up waiting if there is none.
+    /// The client with this caller id receives its response, or times out if it is `None`.
     Return(u64, Option<Response>),
     /// A node's disk has finished writing or syncing all commits up to `seq`.
     DiskDone {
@@ -38,7 +37,7 @@ pub(crate) enum Event {
         epoch: u64,
         seq: CommitSeq,
     },
-    /// A node's disk has read the rows of a ticket.
+    /// A node's disk has completed the prefetch with this ticket.
     Prefetched {
         node: usize,
         epoch: u64,
@@ -48,7 +47,7 @@ pub(crate) enum Event {
         node: usize,
         epoch: u64,
     },
-    /// The CPU of a node has finished an event.
+    /// A node's CPU has finished handling an event.
     CpuFree(usize),
     CheckConnections,
     /// A timer of the fault with this type.
@@ -61,7 +60,7 @@ pub(crate) enum Event {
         node: usize,
         epoch: u64,
     },
-    /// A paused node continues.
+    /// A paused node resumes.
     Resume(usize),
     /// All links work again.
     Heal,
@@ -72,15 +71,15 @@ pub(crate) enum Event {
     /// Reads from the disk of a node succeed again.
     Readable(usize),
     Poll,
-    /// Every node gets its host statistics and the time of day.
+    /// Every node receives its host statistics and the wall-clock time.
     HostStats,
     /// A node's clock is corrected.
     SetClock(usize),
-    /// A node was asked to stop. It does so if it has responded to all requests.
+    /// Completes a node's graceful shutdown, if it has responded to all requests.
     Drained(PendingShutdown),
 }
 
-/// A node that was asked to stop.
+/// A graceful shutdown in progress.
 pub(crate) struct PendingShutdown {
     pub(super) node: usize,
     pub(super) epoch: u64,

@@ -10,15 +10,14 @@ use crate::history::{Kind, Operation};
 use crate::losses::DataLossEvent;
 use crate::profile::Profile;
 
-/// The time after a node's start with another disk at which clients and faults aim, in
-/// microseconds.
+/// How long clients and faults target a node after it starts on a replaced disk, in microseconds.
 pub(crate) const STARTING_US: u64 = 1_500_000;
 
-/// The worst conditions of a whole run. Unlike the [`FaultModel`], it survives healing.
+/// The worst-case conditions of a whole run. Unlike the [`FaultModel`], healing does not reset it.
 pub(crate) struct FaultScope {
     /// The fault kinds that may be injected.
     pub(crate) kinds: Vec<FaultKind>,
-    /// Whether this seed has no faults, so that every message arrives soon.
+    /// Whether this seed has no faults, so that every message arrives promptly.
     pub(crate) is_calm: bool,
     /// Whether a read before a write may fail, or take so long that the write continues without it.
     pub(crate) reads_may_fail: bool,
@@ -39,7 +38,7 @@ impl FaultScope {
                 && !has_operators
                 && !profile.overload
                 && profile.focus.is_none(),
-            reads_may_fail: !faults.spares_reads() || has_operators,
+            reads_may_fail: !faults.has_reliable_reads() || has_operators,
             may_declare_dead: profile.changes && !profile.restarts && !loses_data,
             late_us: faults.late_ms() * 1_000,
         }
@@ -47,9 +46,9 @@ impl FaultScope {
 
     /// Whether rows of disks may be corrupted or lost in this run.
     pub(crate) fn may_corrupt(&self) -> bool {
-        let is_corrupting =
-            |a: &FaultKind| matches!(a, FaultKind::Corruption | FaultKind::RecordLoss);
-        self.kinds.iter().any(is_corrupting)
+        self.kinds
+            .iter()
+            .any(|kind| matches!(kind, Corruption | RecordLoss))
     }
 }
 
@@ -63,23 +62,24 @@ pub(crate) struct FaultLog {
     pub(crate) replaced: Option<DiskReplacement>,
     /// The permanent loss of several nodes, if any.
     pub(crate) disaster: Option<MultiNodeLoss>,
-    /// Nodes that were declared dead, may still run, and do not know it yet.
+    /// Nodes that were declared dead but have not learned of it, and may still be running.
     pub(crate) unaware_dead: BTreeSet<usize>,
-    /// When such a node last heard of it. 0 if none has.
+    /// When a node last learned that it was declared dead, or 0 if none has.
     pub(crate) heard_dead_at: u64,
-    /// The nodes whose clocks were ever wrong by more than the allowed skew. If there are any, the
-    /// expiry times of values are checked only after healing. The values of `lww` buckets are still
-    /// checked if there is only one such node, because that node notices that its clock is wrong.
+    /// The nodes whose clocks ever exceeded the allowed skew. If there are any, expiry times are
+    /// checked only after healing. `lww` values are still checked if there is only one, because
+    /// that node detects its wrong clock.
     pub(crate) clocks_jumped: BTreeSet<usize>,
-    /// From this time on, no response of a node with a wrong clock is under way any more.
+    /// The time after which no response from a node with a wrong clock is still in flight.
     pub(crate) clocks_right_from: u64,
     /// The node that the operator has restarted last, in the profile `restarts`.
     pub(crate) restarted: Option<usize>,
     /// When an operator last tried to change the layout.
     pub(crate) applied_at: u64,
-    /// In the profile `lifecycle`, requests that begin from this time on meet only planned changes.
+    /// In `lifecycle`, requests that begin after this time overlap only with planned changes, not
+    /// faults.
     pub(crate) calm_from: u64,
-    /// The node that the last region pause has spared, and when the others have recovered from it.
+    /// The node that the last region pause spared, and when the paused nodes will have recovered.
     pub(crate) region_pause: Option<(usize, u64)>,
     /// When an outage of one link or of a minority last began or ended.
     pub(crate) cut_changed_at: u64,
@@ -105,7 +105,7 @@ impl FaultLog {
     }
 
     /// Whether the values at rest are unpredictable, because nodes are gone or clocks were wrong.
-    pub(crate) fn has_lost_track(&self) -> bool {
+    pub(crate) fn has_unpredictable_values(&self) -> bool {
         self.disaster.is_some() || !self.clocks_jumped.is_empty()
     }
 
@@ -139,9 +139,9 @@ impl MultiNodeLoss {
         self.at < time
     }
 
-    /// Marks the earlier writes that may be lost: all bucket drops, all writes to these keys, and
-    /// all writes that fewer than two primaries certainly stored. The other copies of such a write
-    /// may have been on fallbacks that are lost too.
+    /// Marks the earlier writes that may be lost: all bucket drops, all writes to the affected
+    /// keys, and all writes not guaranteed to be on two primaries, since their fallbacks may have
+    /// been lost too.
     pub(crate) fn excuse(&self, history: &mut [Operation]) {
         let before = history.iter_mut().filter(|op| op.start <= self.at);
         for op in before.filter(|op| op.kind.is_write()) {
@@ -150,12 +150,12 @@ impl MultiNodeLoss {
     }
 }
 
-/// A node that starts with another disk.
+/// A node restart on a wiped or restored disk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskReplacement {
     pub(crate) node: usize,
     pub(crate) starts_at: u64,
-    /// Whether it gets all messages at first, except those about layouts.
+    /// Whether layout messages to the node are dropped for a short time after it starts.
     pub(crate) has_late_layouts: bool,
 }
 
@@ -164,7 +164,7 @@ impl DiskReplacement {
         (self.starts_at..self.starts_at + STARTING_US).contains(&now)
     }
 
-    /// Whether a message about layouts is lost on its way to this node.
+    /// Whether a layout message to node `to` is dropped at this time.
     pub(crate) fn misses_layouts(self, to: usize, now: u64) -> bool {
         self.has_late_layouts && self.node == to && self.is_starting(now)
     }

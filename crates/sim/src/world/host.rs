@@ -12,12 +12,12 @@ use rand_chacha::ChaCha12Rng;
 use super::events::Event;
 use crate::clients::SKEW_US;
 
-/// The time of day when a run begins, in milliseconds since the Unix epoch.
+/// The wall-clock time at which a run begins, in milliseconds since the Unix epoch.
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
-/// The memory of backlogs that often drop changes, in bytes. It has room for three of them.
+/// A small notification backlog size in bytes. It holds three changes, so it often overflows.
 const FEW_BYTES: usize = 450;
 
-/// The backlogs for one run of a node. Every third run has small ones.
+/// Creates the notification backlogs of a starting node. On every third start, they are small.
 pub(crate) fn new_backlogs(node: usize, epoch: u64) -> BacklogTable<u64> {
     match (node as u64 + epoch) % 3 {
         0 => BacklogTable::new(epoch, FEW_BYTES),
@@ -29,10 +29,10 @@ pub(crate) fn new_backlogs(node: usize, epoch: u64) -> BacklogTable<u64> {
 pub(crate) struct Host {
     /// The running process, if there is one.
     pub(crate) node: Option<Node>,
-    /// The notifications of this process. Responses go to caller ids.
+    /// The process's notification backlogs, whose listeners are identified by caller id.
     pub(super) backlogs: BacklogTable<u64>,
     pub(crate) disk: MemoryDisk,
-    /// The levels that its version of Quorate knows.
+    /// The feature levels that the installed version supports.
     pub(crate) feature_levels: FeatureLevels,
     /// How often the node has started.
     pub(crate) epoch: u64,
@@ -43,8 +43,7 @@ pub(crate) struct Host {
     pub(super) syncing: bool,
     /// Whether the disk has failed since the node started.
     pub(super) disk_failed: bool,
-    /// The times at which wake-ups are planned. A new one is planned only if the node wants to be
-    /// woken earlier than at all of these times.
+    /// The times of the scheduled wake-ups. Another is scheduled only if it precedes all of them.
     pub(super) wakes: BTreeSet<u64>,
     /// Whether its disk is nearly full.
     pub(crate) full: bool,
@@ -54,13 +53,13 @@ pub(crate) struct Host {
     pub(crate) reads_fail: f64,
     /// The permanent error of its clock, in milliseconds.
     pub(crate) offset_ms: i64,
-    /// The additional error while its clock is wrong by much more, in milliseconds.
+    /// The additional clock error during a clock jump, in milliseconds.
     pub(crate) jump_ms: i64,
     /// The random seed for all starts of this node. Only the mutant `ReuseCounter` uses it.
     pub(super) seed: [u8; 32],
-    /// The loss that the next start reports.
+    /// The cause of data loss to report to the node at its next start.
     pub(crate) loss: Option<DataLossCause>,
-    /// Whether its disk is no longer the one with which it first started.
+    /// Whether the node's original disk has been replaced.
     pub(crate) is_replaced: bool,
 }
 

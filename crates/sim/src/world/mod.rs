@@ -46,12 +46,12 @@ pub(crate) const STATUS_US: u64 = 700_000;
 /// How long each step after healing lasts. Within this time, every message in flight arrives or
 /// expires.
 pub(crate) const SETTLE_US: u64 = 6_000_000;
-/// How often each node gets its host statistics and the time of day.
+/// How often each node receives its host statistics and the wall-clock time.
 pub(crate) const HOST_STATS_US: u64 = 1_000_000;
 /// Maximum number of events in a run. No regular seed reaches it, so a run that does is in an
 /// endless loop.
 const STEPS_MAX: u64 = 20_000_000;
-/// The most consecutive pages of records that a bootstrap or a recovery may need.
+/// The maximum number of sequential record pages that a bootstrap or recovery may need.
 const SLOW_PAGES_MAX: u64 = 60;
 
 /// A run in progress.
@@ -69,7 +69,7 @@ pub(crate) struct World {
     pub(crate) faults: FaultModel,
     pub(crate) scope: FaultScope,
     pub(crate) fault_log: FaultLog,
-    /// Whether the fault phase is over.
+    /// Whether the fault phase has ended.
     pub(crate) healing: bool,
     pub(crate) actors: ActorRegistry,
     mutator: Mutator,
@@ -119,7 +119,7 @@ impl World {
         ActorRegistry::each_fault(self, |fault, world| fault.start(world));
     }
 
-    /// Ends the fault phase. Everything works again, but links between regions may stay slow.
+    /// Ends the fault phase and repairs all faults, except that cross-region links may remain slow.
     pub(crate) fn heal(&mut self) {
         self.healing = true;
         self.fault_log.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
@@ -153,8 +153,8 @@ impl World {
         Duration::from_micros(self.now)
     }
 
-    /// Whether no disk lost data that it had acknowledged.
-    pub(crate) fn keeps_all_data(&self) -> bool {
+    /// Whether no disk has lost acknowledged data.
+    pub(crate) fn has_kept_all_data(&self) -> bool {
         !self.faults.os_durability
             && self.fault_log.lost_disks.is_empty()
             && self.fault_log.losses.is_empty()
@@ -163,7 +163,7 @@ impl World {
 
     /// Extends a time limit if whole vnodes may have to cross a slow link. Pages are tiny in the
     /// simulator, and each takes the full delay of the link.
-    pub(crate) fn allow_for_slow_links(&self, limit_us: u64) -> u64 {
+    pub(crate) fn extend_for_slow_links(&self, limit_us: u64) -> u64 {
         let pages = if self.profile.mixed {
             SLOW_PAGES_MAX
         } else {
@@ -173,15 +173,15 @@ impl World {
     }
 
     /// Counts an event for the report.
-    pub(crate) fn count(&mut self, what: &'static str) {
-        self.stats.count(what);
+    pub(crate) fn count(&mut self, name: &'static str) {
+        self.stats.count(name);
     }
 
-    /// Adds an event to the trace.
-    pub(crate) fn note(&mut self, what: &[u8], which: usize, number: u64) {
-        self.stats.trace.update(what);
+    /// Hashes an event into the trace, with the current time.
+    pub(crate) fn record_trace_event(&mut self, label: &[u8], index: usize, number: u64) {
+        self.stats.trace.update(label);
         self.stats.trace.update(&self.now.to_be_bytes());
-        self.stats.trace.update(&(which as u64).to_be_bytes());
+        self.stats.trace.update(&(index as u64).to_be_bytes());
         self.stats.trace.update(&number.to_be_bytes());
     }
 
@@ -229,8 +229,8 @@ impl World {
         self.stats.steps += 1;
         if self.stats.steps > STEPS_MAX {
             if self.stats.steps == STEPS_MAX + 1 {
-                let why = format!("the run does not end after {STEPS_MAX} steps");
-                self.violations.push(why);
+                let violation = format!("the run does not end after {STEPS_MAX} steps");
+                self.violations.push(violation);
             }
             return false;
         }
@@ -243,8 +243,8 @@ impl World {
     }
 
     fn dispatch(&mut self, event: Event) {
-        // Events for a paused node wait until it continues.
-        let concerns = match &event {
+        // Events for a paused node are deferred until it resumes.
+        let target_node = match &event {
             Event::Deliver { to, .. } => Some(*to),
             Event::ClientRequest { node, .. } | Event::Leave(node, ..) | Event::CpuFree(node) => {
                 Some(*node)
@@ -256,7 +256,7 @@ impl World {
             | Event::DiskSpaceFreed { node, .. } => Some(*node),
             _ => None,
         };
-        match concerns {
+        match target_node {
             Some(node) if self.cluster.hosts[node].paused => {
                 self.cluster.hosts[node].missed.push(event)
             }
@@ -265,7 +265,7 @@ impl World {
         }
     }
 
-    /// Queues an event for the CPU of a node. Without the cost model, it happens at once.
+    /// Queues an event for a node's CPU. Without the cost model, executes it immediately.
     fn wait_for_cpu(&mut self, i: usize, event: Event) {
         let Some(capacity) = self.cluster.capacities.get_mut(i) else {
             return self.execute(event);
@@ -281,7 +281,7 @@ impl World {
         }
     }
 
-    /// Handles the next event of a node, and keeps its CPU busy for the cost.
+    /// Handles a node's next queued event, and keeps its CPU busy for that event's cost.
     fn on_cpu_free(&mut self, i: usize) {
         let next = self.cluster.capacities[i].events.pop_front();
         self.cluster.capacities[i].is_running = next.is_some();
@@ -336,19 +336,19 @@ impl World {
                         header.forwarded |= request.is_write();
                     }
                     let request = self.mutator.mutate_request(self, *request);
-                    self.note(b"ask", node, caller.0);
+                    self.record_trace_event(b"ask", node, caller.0);
                     self.deliver_request(node, caller, header, request);
                 }
             }
-            Event::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
+            Event::Leave(node, epoch, caller) => self.on_client_disconnect(node, epoch, caller),
             Event::Begin(callers, client) => {
                 ActorRegistry::with_workload(self, callers, |workload, world| {
                     workload.begin(world, client)
                 });
             }
             Event::Return(caller, response) => {
-                ActorRegistry::with_workload(self, caller, |of, world| {
-                    of.on_return(world, caller, response)
+                ActorRegistry::with_workload(self, caller, |workload, world| {
+                    workload.on_return(world, caller, response)
                 });
             }
             Event::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
@@ -361,8 +361,8 @@ impl World {
                 if self.cluster.running_epoch(node) == Some(epoch) {
                     let host = &mut self.cluster.hosts[node];
                     host.wakes = host.wakes.split_off(&(self.now + 1));
-                    // Wake the node only if it still wants to be woken now. It may have changed
-                    // that time since.
+                    // The node may have moved its deadline since, so wake it only if it is still
+                    // due.
                     let wake_at = host.node.as_ref().and_then(Node::wake_at);
                     if wake_at.is_some_and(|at| at.0 <= self.now) {
                         self.input(node, Input::Wake);
@@ -400,7 +400,7 @@ impl World {
                 }
             }
             Event::HostStats => self.send_host_stats_to_all(),
-            Event::SetClock(node) => self.set_jump(node, 0),
+            Event::SetClock(node) => self.set_clock_jump(node, 0),
         }
     }
 }

@@ -22,10 +22,10 @@ use crate::formats::{DIGEST_BYTES, record_row_of, value_ids};
 use crate::id_chunks::sealed_chunks;
 use crate::profile::Mutant;
 use crate::record_rows::{assemble, peek_record};
-use crate::requests::of_kind;
+use crate::requests::properties_with_kind;
 
-/// The end of the storage key of an actor's first page in a clock. Later pages have their first
-/// counter there.
+/// The storage key suffix of an actor's first dot clock page. Later pages end with their first
+/// counter instead.
 const FIRST_PAGE: &[u8] = &[0; 8];
 
 const MERGED: ReplicaReply = ReplicaReply::Merged { synced: true };
@@ -34,12 +34,13 @@ fn is_put(key: &KeyWrite) -> bool {
     matches!(key.action, Action::Put(_))
 }
 
-/// Changes the live values and the tombstones of each record in a merge. A record stays
-/// self-contained if its tombstones stay the same.
+/// Edits the live values and tombstones of each record in a merge. A record remains self-contained
+/// if its tombstones are unchanged.
 fn edit_records(merge: &mut MergeRequest, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)) {
     for change in &mut merge.changes {
         if let Ok(record) = Record::decode(&change.record) {
-            let (mut live, mut tombstones) = (record.live().to_vec(), record.tombstones().clone());
+            let mut live = record.live().to_vec();
+            let mut tombstones = record.tombstones().clone();
             edit(&mut live, &mut tombstones);
             let mut edited = Record::from_parts(live, tombstones);
             if record.is_self_contained() && edited.tombstones() == record.tombstones() {
@@ -50,8 +51,8 @@ fn edit_records(merge: &mut MergeRequest, edit: impl Fn(&mut Vec<Sibling>, &mut 
     }
 }
 
-/// Reports that all nodes are bootstrapped and have handed over their data. If only the bootstrap
-/// was left out, the final sync would bring the data. `known` are the layouts of the receiver.
+/// Marks the bootstrap and final sync of all nodes as done. Skipping only the bootstrap would let
+/// the final sync transfer the data. `known` holds the receiver's layouts.
 fn skip_bootstrap(request: &mut LayoutRequest, known: &LiveLayouts) {
     let nodes_of = |known: &LiveLayouts| -> Vec<NodeId> {
         let nodes = known.all().flat_map(|layout| layout.nodes());
@@ -80,8 +81,8 @@ fn skip_bootstrap(request: &mut LayoutRequest, known: &LiveLayouts) {
     }
 }
 
-/// The range delete that a batch has in this family.
-fn range_in(batch: &Batch, family: Family) -> Option<RowOp> {
+/// Returns the batch's first range delete in this column family.
+fn find_range_delete(batch: &Batch, family: Family) -> Option<RowOp> {
     batch
         .ops()
         .find(|op| op.is_range() && op.family == family)
@@ -89,7 +90,7 @@ fn range_in(batch: &Batch, family: Family) -> Option<RowOp> {
 }
 
 fn delete_whole_partition(batch: &mut Batch) {
-    if let Some(range) = range_in(batch, Family::Records) {
+    if let Some(range) = find_range_delete(batch, Family::Records) {
         let partition = range.key.slice(..2);
         let end = [&partition[..], &[u8::MAX; 16]].concat();
         batch.delete_range(Family::Snapshots, partition.clone(), end.clone());
@@ -98,7 +99,7 @@ fn delete_whole_partition(batch: &mut Batch) {
 }
 
 fn lose_other_leaves(batch: &mut Batch) {
-    if let Some(range) = range_in(batch, Family::Trees)
+    if let Some(range) = find_range_delete(batch, Family::Trees)
         && let OpKind::DeleteRange(to) = range.kind
     {
         batch.delete_range(Family::Trees, range.key, to);
@@ -106,7 +107,7 @@ fn lose_other_leaves(batch: &mut Batch) {
 }
 
 fn keep_dropped_leaves(batch: &mut Batch) {
-    if range_in(batch, Family::Trees).is_some() {
+    if find_range_delete(batch, Family::Trees).is_some() {
         *batch = Batch::new();
     }
 }
@@ -114,24 +115,26 @@ fn keep_dropped_leaves(batch: &mut Batch) {
 fn keep_purged_records(batch: &mut Batch) {
     // After a range of records, a second pass deletes their snapshots.
     let has = |family| batch.ops().any(|op| op.family == family);
-    if range_in(batch, Family::Records).is_some()
+    if find_range_delete(batch, Family::Records).is_some()
         || (has(Family::Snapshots) && !has(Family::Records))
     {
         *batch = Batch::new();
     }
 }
 
-/// The rows that a batch puts into this family, with their values.
+/// Returns the keys and values that a batch puts into this column family.
 fn puts_in(batch: &Batch, family: Family) -> Vec<(Bytes, Bytes)> {
-    let puts = batch.ops().filter_map(|op| match &op.kind {
-        OpKind::Put(value) if op.family == family => Some((op.key.clone(), value.clone())),
-        _ => None,
-    });
-    puts.collect()
+    batch
+        .ops()
+        .filter_map(|op| match &op.kind {
+            OpKind::Put(value) if op.family == family => Some((op.key.clone(), value.clone())),
+            _ => None,
+        })
+        .collect()
 }
 
-/// The record that a batch leaves in this row, if it writes all of it and not only a delta. It does
-/// so whenever a record becomes large.
+/// Returns the record that a batch stores in this row, if it writes the full record rather than a
+/// delta. That is the case whenever a record becomes large.
 fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
     assemble(
         |family| match &batch.ops().filter(|op| op.covers(family, row)).last()?.kind {
@@ -143,7 +146,9 @@ fn record_in(batch: &Batch, row: &[u8]) -> Option<Record> {
 
 fn mark_all_self_contained(batch: &mut Batch) {
     for (row, _) in puts_in(batch, Family::Records) {
-        if let Some(record) = record_in(batch, &row).filter(|one| sole_value(one).is_some()) {
+        if let Some(record) = record_in(batch, &row)
+            && sole_value(&record).is_some()
+        {
             // A self-contained record has only one row.
             batch.delete(Family::Snapshots, row.clone());
             batch.put(Family::Records, row, record.into_self_contained().encode());
@@ -172,7 +177,7 @@ fn keep_stale_header(batch: &mut Batch) {
 pub(crate) struct Mutator {
     /// The first Merkle sums that each node has stored, for [`Mutant::TrustOldSums`].
     first_sums: BTreeMap<usize, Vec<(Bytes, Bytes)>>,
-    /// The payload of each put to a multi-value bucket, also if it was never sent.
+    /// The payload of each put to a multi-value bucket, even if it was never replicated.
     payloads: BTreeMap<Dot, Bytes>,
     /// The puts that have replaced values without a context.
     overwriting: BTreeSet<u64>,
@@ -188,7 +193,7 @@ impl Mutator {
         }
     }
 
-    /// Applies the defects that concern the disk of a node that is about to start.
+    /// Applies disk mutants to a node that is about to start.
     pub(super) fn mutate_disk(&mut self, mutant: Option<Mutant>, i: usize, host: &Host) {
         match mutant {
             Some(Mutant::LosePages) => {
@@ -221,8 +226,8 @@ impl Mutator {
         }
     }
 
-    /// Whether a node reports the keys that this input changes. A replica that does not coordinate
-    /// a write gets it as a merge.
+    /// Whether this input may trigger change notifications. [`Mutant::NotifyOnlyFirst`] suppresses
+    /// them for merges, which is how non-coordinators receive writes.
     pub(super) fn may_notify(&self, world: &World, input: &Input) -> bool {
         world.profile.mutant != Some(Mutant::NotifyOnlyFirst)
             || !matches!(
@@ -231,7 +236,7 @@ impl Mutator {
             )
     }
 
-    /// Applies the defects that concern requests of clients.
+    /// Applies mutants to a client request.
     pub(super) fn mutate_request(&self, world: &World, mut request: Request) -> Request {
         match (world.profile.mutant, &mut request) {
             (Some(Mutant::DropContexts), Request::Write(write)) => {
@@ -272,7 +277,7 @@ impl Mutator {
             (Some(Mutant::OverrideExplicitBucket), Request::Bucket(request))
                 if request.action == BucketAction::AutoCreateDatabase =>
             {
-                request.action = BucketAction::Create(of_kind(BucketKind::Redis));
+                request.action = BucketAction::Create(properties_with_kind(BucketKind::Redis));
             }
             (Some(Mutant::SkipUnreachableRegions), Request::Bucket(request)) => {
                 if let BucketAction::Update(changes) = &mut request.action {
@@ -289,15 +294,14 @@ impl Mutator {
         request
     }
 
-    /// Applies the defects that concern a merge or a status, at the moment when a node sends it.
+    /// Applies mutants to an outgoing merge or status reply.
     pub(super) fn mutate_sent(&self, world: &World, from: usize, message: &mut Message) {
         if world.profile.mutant == Some(Mutant::ReportKeyspacePurgedEarly)
             && let Message::Reply(_, ReplicaReply::Status(status)) = message
         {
-            status
-                .keyspaces
-                .iter_mut()
-                .for_each(|set| set.keyspace_purge = None);
+            for keyspace in &mut status.keyspaces {
+                keyspace.keyspace_purge = None;
+            }
         }
         let (Some(mutant), Message::Replica(_, _, ReplicaRequest::Merge(merge))) =
             (world.profile.mutant, message)
@@ -320,12 +324,19 @@ impl Mutator {
         }
     }
 
-    /// The tombstones of the values that the put of a self-contained record has replaced itself.
+    /// Returns the tombstones of only those values that a self-contained record's put replaced
+    /// directly.
     fn own_tombstones(&self, world: &World, sent: &Record) -> Option<DotSet> {
-        let value = sole_value(sent).filter(|_| sent.is_self_contained())?;
+        if !sent.is_self_contained() {
+            return None;
+        }
+        let value = sole_value(sent)?;
         let id = value_ids([&value.payload]).pop()?;
         let put = world.actors.history().find(|op| op.id == id)?;
-        let seen = put.seen.as_ref().filter(|_| !put.reads_first())?;
+        if put.reads_first() {
+            return None;
+        }
+        let seen = put.seen.as_ref()?;
         let replaced = self.payloads.iter().filter(|(dot, payload)| {
             sent.tombstones().contains(**dot)
                 && value_ids([*payload]).iter().any(|id| seen.contains(id))
@@ -333,8 +344,8 @@ impl Mutator {
         Some(replaced.map(|(dot, _)| *dot).collect())
     }
 
-    /// Applies the defects that concern messages between nodes. Returns a forged reply if the
-    /// receiver must not get the message.
+    /// Applies mutants to a message between nodes. Returns a forged reply if the receiver must not
+    /// get the message.
     pub(super) fn mutate_message(
         &self,
         world: &World,
@@ -344,7 +355,7 @@ impl Mutator {
     ) -> Option<Message> {
         match (world.profile.mutant, message) {
             (Some(mutant), Message::Replica(id, header, request)) => {
-                if let Some(reply) = false_reply(world, mutant, from, to, header, request) {
+                if let Some(reply) = forged_reply(world, mutant, from, to, header, request) {
                     return Some(Message::Reply(*id, reply));
                 }
                 self.mutate_replica_request(world, mutant, to, header, request);
@@ -358,7 +369,7 @@ impl Mutator {
         None
     }
 
-    /// Applies the defects that change a request to a replica.
+    /// Applies mutants to a replica request.
     fn mutate_replica_request(
         &self,
         world: &World,
@@ -381,7 +392,7 @@ impl Mutator {
             (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(message)) => {
                 if let MaintenanceRequest::PurgeTombstones(message) = &mut **message {
                     for entry in message.keys.iter_mut().filter(|entry| !entry.expired) {
-                        if let Some(record) = stored_by(world, to, &entry.key) {
+                        if let Some(record) = stored_record(world, to, &entry.key) {
                             entry.dots = record.tombstones().encode();
                         }
                     }
@@ -394,7 +405,8 @@ impl Mutator {
             }
             (Mutant::HideDegradation, ReplicaRequest::Maintenance(message)) => {
                 if let MaintenanceRequest::CommitReport(report) = &mut **message {
-                    (report.health, report.full) = (None, None);
+                    report.health = None;
+                    report.full = None;
                 }
             }
             (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(world, mutant, to, merge),
@@ -414,7 +426,11 @@ impl Mutator {
             Mutant::ExtendTtl | Mutant::LoseTtl => edit_records(merge, |live, _| {
                 for sibling in live {
                     let later = sibling.expiry.at_ms().map(|expiry| expiry + 60_000);
-                    sibling.expiry = Expiry::first(later.filter(|_| mutant == Mutant::ExtendTtl));
+                    sibling.expiry = Expiry::first(if mutant == Mutant::ExtendTtl {
+                        later
+                    } else {
+                        None
+                    });
                 }
             }),
             Mutant::WidenDotRanges => edit_records(merge, |live, _| {
@@ -431,7 +447,7 @@ impl Mutator {
                 if merge
                     .changes
                     .iter()
-                    .all(|one| one.key.starts_with(b"list-")) =>
+                    .all(|change| change.key.starts_with(b"list-")) =>
             {
                 edit_records(merge, |live, _| {
                     for item in live {
@@ -442,11 +458,11 @@ impl Mutator {
                 });
             }
             Mutant::OverwriteEverywhere if merge.changes.len() == 1 => {
-                let stored = stored_by(world, to, &merge.changes[0].key);
+                let stored = stored_record(world, to, &merge.changes[0].key);
                 edit_records(merge, |live, removed| {
                     let ids = value_ids(live.iter().map(|sibling| &sibling.payload));
                     let overwrites = ids.iter().any(|id| self.overwriting.contains(id));
-                    if let Some(stored) = stored.as_ref().filter(|_| overwrites) {
+                    if overwrites && let Some(stored) = &stored {
                         removed.join(&stored.context().removed());
                         removed.subtract(&live.iter().map(|sibling| sibling.range.dot).collect());
                     }
@@ -457,7 +473,7 @@ impl Mutator {
     }
 }
 
-/// Applies the defects that concern the keyspace of a new bucket.
+/// Applies keyspace mutants to a bucket creation.
 fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges) {
     if mutant == Mutant::AllowImpossibleQuorum {
         changes.w = None;
@@ -465,25 +481,27 @@ fn mutate_creation(world: &World, mutant: Mutant, changes: &mut PropertyChanges)
     if mutant == Mutant::ReuseAlteredSet
         && changes.keyspace.is_none()
         && let Some(n) = changes.n
-        && let Ok(set) = Keyspace::new(n, changes.regions.clone())
+        && let Ok(keyspace) = Keyspace::new(n, changes.regions.clone())
         && world.cluster.layouts()[0]
             .altered_keyspaces()
-            .contains_key(&set.id())
+            .contains_key(&keyspace.id())
     {
-        (changes.n, changes.regions) = (None, None);
-        changes.keyspace = Some(set.display_name(world.profile.copies));
+        changes.n = None;
+        changes.regions = None;
+        changes.keyspace = Some(keyspace.display_name(world.profile.copies));
     }
 }
 
-/// All tombstones that a node has for a key, if it has a sibling of the value that it sends.
+/// Returns all of a node's tombstones for a key, if it stores a sibling beside the value it sends.
 fn all_tombstones(world: &World, i: usize, key: &[u8], sent: &Record) -> Option<DotSet> {
-    let (value, own) = (sole_value(sent)?, stored_by(world, i, key)?);
+    let value = sole_value(sent)?;
+    let own = stored_record(world, i, key)?;
     let has_sibling = own.find(value.range.dot).is_some() && sole_value(&own).is_none();
     has_sibling.then(|| own.tombstones().clone())
 }
 
-/// The reply of a replica that only pretends to handle this request, if that is the defect.
-fn false_reply(
+/// Returns a forged reply if the mutant makes the replica only pretend to handle this request.
+fn forged_reply(
     world: &World,
     mutant: Mutant,
     from: usize,
@@ -500,8 +518,7 @@ fn false_reply(
             read.checksum.map(|_| ReplicaReply::SameRecord)
         }
         (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
-            // A hint that is handed off comes from a node that is not a replica, and its
-            // message has no deadline.
+            // A hint handoff comes from a non-replica, and has no deadline.
             let replicas = world.cluster.replicas_of_partition(merge.vnode.partition);
             let is_hint = merge.durable && header.timeout_ms == 0 && !replicas.contains(&from);
             is_hint.then_some(MERGED)
@@ -516,11 +533,12 @@ fn false_reply(
         }
         (Mutant::SkipOtherHome, ReplicaRequest::Merge(merge)) => {
             let known = world.cluster.hosts[to].node.as_ref()?.layouts();
-            let home = |layout: &Layout| layout.replication(&world.cluster.default_set()).home;
-            // A relay would also keep the write from replicas that the owner waits for.
+            let home = |layout: &Layout| layout.replication(&world.cluster.default_keyspace()).home;
+            // Dropping a relayed merge would also withhold the write from replicas that the owner
+            // waits for.
             let is_awaited = !merge.route.quiet && merge.route.forward_to.is_empty();
             let is_moving = home(&known.current) != home(known.newest());
-            (is_awaited && is_moving && world.cluster.is_far(from, to)).then_some(MERGED)
+            (is_awaited && is_moving && world.cluster.is_cross_region(from, to)).then_some(MERGED)
         }
         (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(message)) => {
             let LayoutRequest::Accept(ballot, _) = **message else {
@@ -548,8 +566,8 @@ fn false_reply(
     }
 }
 
-/// The record of a key that a node has now.
-fn stored_by(world: &World, i: usize, key: &[u8]) -> Option<Record> {
+/// Returns the record that node `i` currently stores for a key.
+fn stored_record(world: &World, i: usize, key: &[u8]) -> Option<Record> {
     let key = std::str::from_utf8(key).ok()?;
     let stored = world.cluster.hosts[i]
         .node
@@ -559,7 +577,7 @@ fn stored_by(world: &World, i: usize, key: &[u8]) -> Option<Record> {
     Record::decode(&stored).ok()
 }
 
-/// Applies the defects that change the reply of a replica.
+/// Applies mutants to a replica's reply.
 fn mutate_reply(world: &World, mutant: Mutant, to: usize, reply: &mut ReplicaReply) {
     match (mutant, &mut *reply) {
         (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !world.healing => {
@@ -623,8 +641,8 @@ fn mutate_maintenance(world: &World, mutant: Mutant, to: usize, reply: &mut Main
     }
 }
 
-/// Lets the repair of a node's corrupt records overwrite later writes to their keys. For this,
-/// it corrupts these records again just before the node gets the records of another replica.
+/// Makes corruption repair overwrite later writes, by corrupting a node's affected records again
+/// just before it receives another replica's records.
 fn overwrite_corrupt_records(world: &World, i: usize) {
     let host = &world.cluster.hosts[i];
     let Some(node) = &host.node else { return };

@@ -22,12 +22,12 @@ fn log_span(now_us: u64) -> tracing::span::EnteredSpan {
     tracing::error_span!("sim", time = ?Duration::from_micros(now_us)).entered()
 }
 
-/// During an overload with faults, thousands of requests can continue in one input, for example
-/// after a timeout. Each may then read its record, which has about this size.
+/// The approximate record size, which is the read allowance per request in flight. During an
+/// overload with faults, one input such as a timeout can resume thousands of requests.
 const FLOOD_RECORD_BYTES: u64 = 256;
 /// The disk reserve of each node.
 const DISK_RESERVE_BYTES: u64 = 1 << 30;
-/// How long a node waits for the confirmations of the others before it stops, as in the server.
+/// How long a draining node waits for its peers' confirmations before it stops, as in the server.
 const DRAIN_US_MAX: u64 = 5_000_000;
 
 impl World {
@@ -56,7 +56,7 @@ impl World {
         drop(span);
         let mut node = match node {
             Err(_) if self.end_failing_reads(i, reads_fail) => {
-                // The node's process ends, and is started again later.
+                // The process exits, and is restarted later.
                 self.cluster.hosts[i].disk.kill();
                 let delay = self.rng.random_range(10_000..1_000_000);
                 self.schedule(delay, Event::Start(i));
@@ -79,14 +79,14 @@ impl World {
         host.disk_failed = false;
         host.wakes.clear();
         host.full = false;
-        self.network.forget(i);
-        self.note(b"start", i, 0);
+        self.network.close_connections(i);
+        self.record_trace_event(b"start", i, 0);
         self.send_host_stats(i);
     }
 
-    /// Stops a node's process at once. If `power` is true, unsynced data is lost too, except for a
-    /// random prefix.
-    pub(crate) fn crash(&mut self, i: usize, power: bool) {
+    /// Kills a node's process. If `loses_power` is true, only a random prefix of its unsynced data
+    /// survives.
+    pub(crate) fn crash(&mut self, i: usize, loses_power: bool) {
         let pending = self.cluster.hosts[i].disk.pending();
         let keep = self
             .rng
@@ -98,12 +98,12 @@ impl World {
         host.node = None;
         host.paused = false;
         host.missed.clear();
-        if power {
+        if loses_power {
             host.disk.crash(keep as usize);
         } else {
             host.disk.kill();
         }
-        self.note(b"crash", i, keep);
+        self.record_trace_event(b"crash", i, keep);
     }
 
     pub(crate) fn pause(&mut self, i: usize, duration_us: u64) {
@@ -120,7 +120,8 @@ impl World {
         }
     }
 
-    /// Asks a node to stop, if it runs. It starts again after this time, or when it has stopped.
+    /// Starts a graceful shutdown of a running node. It restarts after `restart_us`, or once it has
+    /// stopped if that takes longer.
     pub(crate) fn request_shutdown(&mut self, node: usize, restart_us: u64) {
         if let Some(epoch) = self.cluster.running_epoch(node)
             && !self.cluster.hosts[node].paused
@@ -138,12 +139,15 @@ impl World {
         }
     }
 
-    /// Ends the process of a node that was asked to stop, once no request depends on it. Before, it
-    /// writes and syncs everything, and closes its connections.
+    /// Completes a graceful shutdown once no request depends on the node: syncs its disk, closes
+    /// its connections, and schedules its restart.
     pub(super) fn stop_if_drained(&mut self, stop: PendingShutdown) {
         let i = stop.node;
         let host = &self.cluster.hosts[i];
-        let Some(node) = host.node.as_ref().filter(|_| host.epoch == stop.epoch) else {
+        if host.epoch != stop.epoch {
+            return;
+        }
+        let Some(node) = &host.node else {
             return;
         };
         let is_overdue = self.now >= stop.since + DRAIN_US_MAX && node.in_flight() == 0;
@@ -159,12 +163,13 @@ impl World {
         disk.sync_up_to(disk.pending().last);
         self.crash(i, !self.faults.os_durability);
         for other in 0..self.cluster.hosts.len() {
-            let hears = !self.cluster.hosts[other].paused && self.network.carries(i, other);
-            if hears && self.network.reset(other, i) {
+            let is_reachable =
+                !self.cluster.hosts[other].paused && self.network.is_link_up(i, other);
+            if is_reachable && self.network.reset(other, i) {
                 self.input(other, Input::Down(NodeId(i as u64)));
             }
         }
-        // Once the faults have ended, it starts again at once.
+        // After the fault phase, restart immediately.
         let delay = if self.healing {
             0
         } else {
@@ -186,7 +191,8 @@ impl World {
         };
         let before = host.disk.read_bytes();
         let mut out = Vec::new();
-        let (cost, is_wake) = (cost_of(&input), matches!(input, Input::Wake));
+        let cost = cost_of(&input);
+        let is_wake = matches!(input, Input::Wake);
         let is_flooded = self.profile.overload && self.profile.faults;
         let allowance = u64::from(is_flooded) * node.in_flight() as u64 * FLOOD_RECORD_BYTES;
         let mut handler = InputHandler {
@@ -201,10 +207,11 @@ impl World {
         if let Some(capacity) = self.cluster.capacities.get_mut(i) {
             capacity.charge(cost);
             if is_wake {
-                node.wake_took(cost);
+                node.record_wake_duration(cost);
             }
         } else {
-            // During the faults, a quarter of the nodes give background work only its floors.
+            // During the fault phase, a quarter of the nodes run background work only at its
+            // minimum rate.
             let is_congested = host.seed[1] < 64 && !self.healing && !self.faults.is_none();
             node.note_queueing_delay(Duration::from_secs(is_congested.into()));
         }
@@ -233,12 +240,12 @@ impl World {
             let delay = at.saturating_sub(self.now);
             self.schedule(delay, Event::Wake { node: i, epoch });
         }
-        self.plan_sync(i);
-        self.note_dead(i);
+        self.schedule_sync(i);
+        self.record_death_notice(i);
     }
 
-    /// Notes when a node hears that it was declared dead.
-    fn note_dead(&mut self, i: usize) {
+    /// Records when a node learns that it was declared dead.
+    fn record_death_notice(&mut self, i: usize) {
         let node = self.cluster.hosts[i].node.as_ref();
         if self.fault_log.unaware_dead.contains(&i)
             && node.is_some_and(|node| node.layouts().is_dead(NodeId(i as u64)))
@@ -265,17 +272,15 @@ impl World {
                 self.cluster.hosts[i].backlogs.changed(now, &bucket, key);
             }
             Output::LimitReached(..) => {}
-            // The simulator does not ask for these.
+            // The simulator does not enable these outputs.
             Output::LocalReplica(_) | Output::SlowRequest(_) => {}
         }
     }
 
-    /// Lets a node's disk write and sync what is pending, unless the disk is busy.
-    fn plan_sync(&mut self, i: usize) {
-        let (pending, epoch) = (
-            self.cluster.hosts[i].disk.pending(),
-            self.cluster.hosts[i].epoch,
-        );
+    /// Schedules the write and sync of a node's pending commits, unless its disk is busy.
+    fn schedule_sync(&mut self, i: usize) {
+        let pending = self.cluster.hosts[i].disk.pending();
+        let epoch = self.cluster.hosts[i].epoch;
         let committed = pending.last;
         let is_done = if self.faults.os_durability {
             committed == pending.durable_up_to.written
@@ -307,7 +312,7 @@ impl World {
         }
         self.cluster.hosts[i].syncing = true;
         let capacity = self.cluster.capacities.get_mut(i);
-        let delay = capacity.map_or(0, |of| of.write(&self.cluster.hosts[i].disk))
+        let delay = capacity.map_or(0, |queues| queues.write(&self.cluster.hosts[i].disk))
             + self.sync_delay().max(self.faults.sync_us_min(i));
         self.schedule(
             delay,
@@ -333,7 +338,7 @@ impl World {
         }
         self.cluster.hosts[i].syncing = false;
         let disk = self.cluster.hosts[i].disk.clone();
-        self.note(b"disk", i, seq.0);
+        self.record_trace_event(b"disk", i, seq.0);
         let mut event = disk.write_up_to(seq);
         let is_requested = disk.pending().sync_requested > disk.pending().durable_up_to.synced;
         if !self.faults.os_durability || is_requested || self.rng.random_bool(0.1) {
@@ -347,7 +352,7 @@ impl World {
         match event {
             CommitEvent::Durable(durable_up_to) => {
                 if self.profile.mutant == Some(Mutant::AckBeforeSync) {
-                    self.plan_sync(i); // The node already has this report.
+                    self.schedule_sync(i); // The node already has this report.
                 } else {
                     self.input(i, Input::Durable(durable_up_to));
                 }
@@ -365,14 +370,14 @@ impl World {
     pub(super) fn prefetched(&mut self, i: usize, epoch: u64, ticket: u64) {
         if self.cluster.running_epoch(i) == Some(epoch) {
             self.cluster.hosts[i].disk.finish_ticket(ticket);
-            self.note(b"prefetched", i, ticket);
+            self.record_trace_event(b"prefetched", i, ticket);
             self.count("cold rows");
             self.input(i, Input::Prefetched);
         }
     }
 
-    /// Makes some of the node's next reads fail, if its disk has such a fault now. Returns how
-    /// many.
+    /// Injects read errors into a node's next reads, if its disk currently has that fault. Returns
+    /// the number of injected errors.
     fn begin_failing_reads(&mut self, i: usize) -> u32 {
         let chance = self.cluster.hosts[i].reads_fail;
         if chance == 0.0 || !self.rng.random_bool(chance) {
@@ -399,12 +404,13 @@ impl World {
 
     /// Notifies a node that its disk is nearly full, or that it has space again.
     pub(crate) fn fill_disk(&mut self, i: usize, full: bool) {
-        self.note(b"disk full", i, u64::from(full));
+        self.record_trace_event(b"disk full", i, u64::from(full));
         self.cluster.hosts[i].full = full;
         self.send_host_stats(i);
     }
 
-    /// The free space of a node's disk. During faults, every other full node has no reserve left.
+    /// Returns a node's free disk space. During the fault phase, full nodes with even ids have
+    /// exhausted their reserve too.
     fn disk_free_bytes(&self, i: usize) -> u64 {
         if !self.cluster.hosts[i].full {
             2 * DISK_RESERVE_BYTES
@@ -415,14 +421,14 @@ impl World {
         }
     }
 
-    /// The time of day according to a node's clock, in milliseconds since the Unix epoch.
+    /// Returns a node's wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) fn clock_ms(&self, i: usize) -> u64 {
         let host = &self.cluster.hosts[i];
         (EPOCH_MS + self.now / 1_000).saturating_add_signed(host.offset_ms + host.jump_ms)
     }
 
-    /// Makes a node's clock wrong by so many milliseconds, or right with 0.
-    pub(crate) fn set_jump(&mut self, i: usize, jump_ms: i64) {
+    /// Offsets a node's clock by `jump_ms`. Zero corrects it.
+    pub(crate) fn set_clock_jump(&mut self, i: usize, jump_ms: i64) {
         self.cluster.hosts[i].jump_ms = jump_ms;
         if jump_ms != 0 {
             self.fault_log.clocks_jumped.insert(i);
@@ -430,7 +436,7 @@ impl World {
         self.send_host_stats(i);
     }
 
-    /// Gives a node its host statistics and the time of day.
+    /// Sends a node its host statistics and the wall-clock time.
     pub(crate) fn send_host_stats(&mut self, i: usize) {
         if self.cluster.hosts[i].paused {
             return;
@@ -447,10 +453,9 @@ impl World {
         // Deferred background work must be safe under all other faults.
         let is_overloaded =
             self.cluster.hosts[i].seed[1].is_multiple_of(8) && !self.scope.is_calm && !self.healing;
-        if let Some(node) = self.cluster.hosts[i]
-            .node
-            .as_mut()
-            .filter(|_| is_overloaded && !self.profile.overload)
+        if is_overloaded
+            && !self.profile.overload
+            && let Some(node) = &mut self.cluster.hosts[i].node
         {
             node.note_overload();
         }

@@ -12,20 +12,20 @@ use super::capacity::{ITERATION_US, WORK_US};
 use super::events::Event;
 use super::{CONNECTION_CHECK_US, SETTLE_US, World};
 use crate::profile::Mutant;
-use crate::requests::reading;
+use crate::requests::read_options;
 
 /// The lower bits of a caller id count requests. The higher bits identify the workload.
 pub(crate) const CALLER_BITS: u32 = 44;
 /// The lowest caller id of the simulator's own requests.
 pub(crate) const OWN_CALLERS: u64 = 1 << 48;
 
-/// A request that a node has not responded yet.
+/// A client request that a node has not yet responded to.
 pub(crate) struct InFlightRequest {
-    /// The node's epoch when it got the request.
+    /// The node's epoch when it received the request.
     pub(crate) epoch: u64,
     pub(crate) at: u64,
     pub(crate) request: Request,
-    /// Whether the client is gone, so that the node need not respond.
+    /// Whether the client has disconnected, so that the node need not respond.
     pub(crate) is_left: bool,
 }
 
@@ -34,28 +34,28 @@ pub(crate) struct NodeResponse {
     pub(crate) node: usize,
     pub(crate) caller: u64,
     pub(crate) response: Response,
-    /// When the node got the request, if that was a write.
+    /// When the node received the request, if it was a write.
     pub(crate) written_at: Option<u64>,
 }
 
 /// The requests in flight, and the responses that no workload receives.
 #[derive(Default)]
 pub(crate) struct RequestTable {
-    /// The requests that nodes have not responded yet, by node and caller.
+    /// The requests awaiting a response, by node and caller.
     pub(crate) open: BTreeMap<(usize, u64), InFlightRequest>,
     /// The responses to requests that the simulator itself makes.
     pub(crate) own_responses: BTreeMap<u64, Response>,
 }
 
 impl World {
-    /// The nodes among which clients choose. A node that has just started with another disk gets
-    /// half of the requests.
+    /// Returns the nodes from which clients choose. A node that has just started on a replaced disk
+    /// is repeated, so that it gets half of the requests.
     pub(crate) fn client_nodes(&self) -> Vec<usize> {
         let mut nodes = self.cluster.installed();
         if let Some(replaced) = self
             .fault_log
             .replaced
-            .filter(|one| one.is_starting(self.now))
+            .filter(|replaced| replaced.is_starting(self.now))
         {
             nodes.extend(vec![replaced.node; nodes.len()]);
         }
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// A random node that is not permanently lost.
-    pub(crate) fn some_node(&mut self) -> usize {
+    pub(crate) fn random_node(&mut self) -> usize {
         loop {
             let node = self.rng.random_range(0..self.cluster.hosts.len());
             if !self.cluster.gone.contains(&node) {
@@ -81,18 +81,18 @@ impl World {
         header: Header,
         request: Request,
     ) {
-        let ask = Event::ClientRequest {
+        let event = Event::ClientRequest {
             node,
             epoch: self.cluster.hosts[node].epoch,
             caller,
             header,
             request: Box::new(request),
         };
-        self.schedule(delay, ask);
+        self.schedule(delay, event);
     }
 
-    /// Sends a request of the simulator itself. Returns the number under which its response is
-    /// kept.
+    /// Sends one of the simulator's own requests. Returns its key in
+    /// [`RequestTable::own_responses`].
     pub(crate) fn send_own_request(&mut self, delay: u64, node: usize, request: Request) -> u64 {
         let caller = OWN_CALLERS + self.queue.sequence();
         self.send_request(delay, node, Caller(caller), Header::default(), request);
@@ -131,19 +131,24 @@ impl World {
 
     /// Sends a request to a random node, and runs until the node responds.
     pub(crate) fn submit_and_wait(&mut self, request: Request) -> Option<Response> {
-        let node = self.some_node();
+        let node = self.random_node();
         let caller = self.send_own_request(0, node, request);
-        let is_responded = |world: &mut World| world.requests.own_responses.contains_key(&caller);
-        self.run_until(SETTLE_US, CONNECTION_CHECK_US, is_responded);
+        self.run_until(SETTLE_US, CONNECTION_CHECK_US, |world| {
+            world.requests.own_responses.contains_key(&caller)
+        });
         self.requests.own_responses.remove(&caller)
     }
 
     /// Reads a key from all replicas, and waits for the response.
     pub(crate) fn read_at_rest(&mut self, bucket: &str, key: &str) -> Option<Response> {
-        self.submit_and_wait(Request::Get(Get::new(bucket, key, reading(Quorum::All))))
+        self.submit_and_wait(Request::Get(Get::new(
+            bucket,
+            key,
+            read_options(Quorum::All),
+        )))
     }
 
-    /// Gives a request to a node.
+    /// Delivers a client request to a node, and tracks it until the node responds.
     pub(super) fn deliver_request(
         &mut self,
         i: usize,
@@ -172,7 +177,8 @@ impl World {
     fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
         let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
         let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
-        if let Some(capacity) = self.cluster.capacities.get_mut(i).filter(|_| is_limited)
+        if is_limited
+            && let Some(capacity) = self.cluster.capacities.get_mut(i)
             && let Some(demand) = RequestCost::of(flow, &header, &request)
         {
             capacity.permits.insert(caller, None);
@@ -191,7 +197,7 @@ impl World {
             .capacities
             .get(i)
             .into_iter()
-            .flat_map(|of| &of.events);
+            .flat_map(|capacity| &capacity.events);
         let oldest = events.find(|(_, event)| !matches!(event, Event::Wake { .. }));
         self.profile.faults && oldest.is_some_and(|(arrived, _)| arrived + ITERATION_US < self.now)
     }
@@ -235,8 +241,8 @@ impl World {
         }
     }
 
-    /// Notifies a node that the client of a request is gone.
-    pub(super) fn leave(&mut self, i: usize, epoch: u64, caller: Caller) {
+    /// Notifies a node that a request's client has disconnected.
+    pub(super) fn on_client_disconnect(&mut self, i: usize, epoch: u64, caller: Caller) {
         if self.cluster.running_epoch(i) == Some(epoch) {
             self.count("client left");
             if let Some(pending) = self.requests.open.get_mut(&(i, caller.0)) {
@@ -269,24 +275,28 @@ impl World {
                 .own_responses
                 .insert(caller, responded.response);
         } else {
-            ActorRegistry::with_workload(self, caller, |of, world| {
-                of.on_response(world, responded)
+            ActorRegistry::with_workload(self, caller, |workload, world| {
+                workload.on_response(world, responded)
             });
         }
     }
 
-    /// Sends the responses that a node's backlogs have, and tells the node which buckets have
-    /// listeners.
+    /// Sends the ready responses from a node's notification backlogs, and updates the node's set of
+    /// watched buckets.
     pub(super) fn respond_to_notify_requests(&mut self, i: usize) {
-        let (now, host) = (self.elapsed(), &mut self.cluster.hosts[i]);
-        let Some(node) = host.node.as_mut().filter(|_| !host.paused) else {
+        let now = self.elapsed();
+        let host = &mut self.cluster.hosts[i];
+        if host.paused {
+            return;
+        }
+        let Some(node) = &mut host.node else {
             return;
         };
         let version = node.described_layout().version();
         let responses = host
             .backlogs
             .responses(now, version, |b| node.generation_of(b));
-        if let Some(buckets) = host.backlogs.take_listened() {
+        if let Some(buckets) = host.backlogs.take_watched_buckets() {
             node.listen_to(buckets);
         }
         for (caller, response) in responses {
@@ -296,8 +306,8 @@ impl World {
                 response,
                 written_at: None,
             };
-            ActorRegistry::with_workload(self, caller, |of, world| {
-                of.on_response(world, responded)
+            ActorRegistry::with_workload(self, caller, |workload, world| {
+                workload.on_response(world, responded)
             });
         }
     }

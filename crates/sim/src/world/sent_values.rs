@@ -18,7 +18,7 @@ impl SentValueTracker {
         &self.dots
     }
 
-    /// Records the values in a message. No dot may name two values, or be used for two keys.
+    /// Records the values in a message, and checks that no dot identifies two values or two keys.
     pub(crate) fn record(&mut self, message: &Message, violations: &mut Vec<String>) {
         let changes: Vec<&KeyChange> = match message {
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => merge.changes.iter().collect(),
@@ -37,20 +37,22 @@ impl SentValueTracker {
             return;
         };
         for (key, sibling) in siblings.into_iter().flatten() {
-            let named = (key, sibling.payload.clone(), sibling.expiry.at_ms());
+            let sent = (key, sibling.payload.clone(), sibling.expiry.at_ms());
             let known = self
                 .dots
                 .entry(sibling.range.dot)
-                .or_insert_with(|| named.clone());
-            // Clients may change the expiry time, and the data of an expired value may be gone.
-            let is_rest = |rest: &Bytes, of: &Bytes| {
-                rest.len() == 1
-                    || quorate_crdt::redis::has_no_data(rest)
-                    || quorate_crdt::without_data(of).as_ref() == Some(rest)
+                .or_insert_with(|| sent.clone());
+            // Clients may change the expiry time, and an expired value may have been stripped of
+            // its data.
+            let is_stripped = |stripped: &Bytes, full: &Bytes| {
+                stripped.len() == 1
+                    || quorate_crdt::redis::has_no_data(stripped)
+                    || quorate_crdt::without_data(full).as_ref() == Some(stripped)
             };
-            let is_same =
-                known.1 == named.1 || is_rest(&known.1, &named.1) || is_rest(&named.1, &known.1);
-            if known.0 != named.0 || !is_same {
+            let is_same = known.1 == sent.1
+                || is_stripped(&known.1, &sent.1)
+                || is_stripped(&sent.1, &known.1);
+            if known.0 != sent.0 || !is_same {
                 let dot = sibling.range.dot;
                 violations.push(format!(
                     "dot {dot} names two writes, so it was generated twice"

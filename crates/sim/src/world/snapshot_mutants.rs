@@ -52,10 +52,10 @@ impl InputHandler<'_> {
 
     /// Restores the snapshot that a purge has replaced, and purges only the delta.
     fn purge_without_snapshot(&mut self, input: Input) {
-        let before =
-            Vec::from_iter(self.heads().filter_map(|(row, head)| {
-                Some((self.disk.peek(Family::Snapshots, &row)?, row, head))
-            }));
+        let before: Vec<_> = self
+            .heads()
+            .filter_map(|(row, head)| Some((self.disk.peek(Family::Snapshots, &row)?, row, head)))
+            .collect();
         self.handle(None, input);
         for (snapshot, row, mut head) in before {
             if let Some(new_head) = Head::peek(self.disk, &row)
@@ -75,8 +75,8 @@ impl InputHandler<'_> {
         }
     }
 
-    /// After a rejection, a read loads the rejected changes from a forged snapshot into the
-    /// cache. The rows stay as they were.
+    /// After a rejected merge, forces a read that caches the rejected changes from a forged
+    /// snapshot. The stored rows are unchanged.
     fn cache_rejected_merge(&mut self, mut input: Input) {
         let merge = self.large_merge(&input);
         let (Some(merge), Input::Message(from, message)) = (merge, &mut input) else {
@@ -114,14 +114,17 @@ impl InputHandler<'_> {
     fn ignore_missing_snapshot(&mut self, input: Input) {
         // Corrupt snapshots are not missing.
         let present = self.disk.keys(Family::Snapshots);
-        let missing = Vec::from_iter(self.heads().filter(|(row, _)| {
-            !present.contains(row) && self.disk.peek(Family::Snapshots, row).is_none()
-        }));
+        let missing: Vec<_> = self
+            .heads()
+            .filter(|(row, _)| {
+                !present.contains(row) && self.disk.peek(Family::Snapshots, row).is_none()
+            })
+            .collect();
         self.handle_with_snapshots(missing, &Record::new(), input);
     }
 
-    /// During this input, the node reads `forged` as the snapshot of these heads. The checkers
-    /// never see the forged rows.
+    /// Handles an input while `forged` temporarily replaces the snapshots of these heads. The
+    /// checkers never see the forged rows.
     fn handle_with_snapshots(&mut self, heads: Vec<(Bytes, Head)>, forged: &Record, input: Input) {
         let mut replaced = Vec::new();
         for (row, head) in heads {
@@ -155,8 +158,10 @@ impl InputHandler<'_> {
     }
 
     fn heads(&self) -> impl Iterator<Item = (Bytes, Head)> {
-        let rows = self.disk.keys(Family::Records).into_iter();
-        rows.filter_map(|row| Head::peek(self.disk, &row).map(|head| (row, head)))
+        self.disk
+            .keys(Family::Records)
+            .into_iter()
+            .filter_map(|row| Head::peek(self.disk, &row).map(|head| (row, head)))
     }
 
     fn set(&self, family: Family, row: &Bytes, value: Option<Bytes>) {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_node::Event as NodeEvent;
 
-/// The maximum number of bytes that a node may read from its disk for one input. An input costs no
-/// time here, so without this limit, no check would notice records that grow with their age.
+/// The maximum number of bytes that a node may read from disk per input. Inputs take no virtual
+/// time, so only this limit catches records that grow without bound.
 const READ_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Default)]
@@ -20,17 +20,18 @@ pub(crate) struct Stats {
     pub(crate) bytes: u64,
     /// The number of syncs of all disks.
     pub(crate) syncs: u64,
-    /// The most bytes that a node has read from its disk for one input, with the node and the time.
+    /// The highest number of bytes that any node has read for one input, with the node and the
+    /// time.
     pub(crate) most_read: (u64, usize, u64),
 }
 
 impl Stats {
-    pub(crate) fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub(crate) fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
     }
 
     /// Whether some input has made a node read too much from its disk.
-    pub(crate) fn has_read_too_much(&self) -> bool {
+    pub(crate) fn exceeds_read_limit(&self) -> bool {
         self.most_read.0 > READ_BYTES_MAX
     }
 }

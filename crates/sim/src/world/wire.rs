@@ -11,12 +11,12 @@ use super::{CONNECTION_CHECK_US, World};
 use crate::fault_model::LATE_MERGE_US_MAX;
 use crate::network::ConnectionChange;
 
-/// Maximum additional time until a replica's records arrive, if disks lose data in every seed. It
-/// is shorter than the timeout of the node that asked for them.
+/// The maximum additional latency of a replica's records in profiles that always lose data. It is
+/// shorter than the requesting node's timeout.
 const REPAIR_US_MAX: u64 = 2_000_000;
 
 impl World {
-    /// The time until a message arrives, in microseconds.
+    /// Draws the latency of a message, in microseconds.
     pub(crate) fn delay(&mut self) -> u64 {
         if self.rng.random_bool(self.faults.straggler) {
             self.rng.random_range(0..2_000_000)
@@ -26,33 +26,33 @@ impl World {
     }
 
     /// The additional latency of a message if the nodes are in different regions.
-    pub(crate) fn distance_us(&self, from: usize, to: usize) -> u64 {
-        if self.cluster.is_far(from, to) {
+    pub(crate) fn region_latency_us(&self, from: usize, to: usize) -> u64 {
+        if self.cluster.is_cross_region(from, to) {
             self.faults.region_delay_us
         } else {
             0
         }
     }
 
-    /// How long a message waits for the link to another region. Only copies that no client waits
-    /// for do, because they have a lower priority.
+    /// Draws how long a message is queued for a cross-region link. Only merges that no client waits
+    /// for are queued, because they have a lower priority.
     fn queueing_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
-        let is_copy = matches!(
+        let is_background = matches!(
             message,
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.route.quiet
         );
-        let most = self.faults.copy_queue_us_max;
-        if most > 0 && is_copy && self.cluster.is_far(from, to) {
-            self.rng.random_range(0..most)
+        let delay_us_max = self.faults.copy_queue_us_max;
+        if delay_us_max > 0 && is_background && self.cluster.is_cross_region(from, to) {
+            self.rng.random_range(0..delay_us_max)
         } else {
             0
         }
     }
 
-    /// The additional time until a message with a replica's records arrives. If disks lose data in
-    /// every seed, this is mostly long enough for a client to write to a corrupt key before it is
-    /// repaired.
-    fn delay_of_records(&mut self, from: usize, to: usize, message: &Message) -> u64 {
+    /// Returns the additional latency of a message that carries records. In profiles that always
+    /// lose data, it is usually long enough for a client to write to a corrupt key before its
+    /// repair.
+    fn record_transfer_delay_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
         let has_records = matches!(
             message,
             Message::Reply(_, ReplicaReply::Maintenance(reply))
@@ -64,7 +64,7 @@ impl World {
         if self.profile.losses && !self.healing {
             return self.rng.random_range(0..REPAIR_US_MAX);
         }
-        if self.cluster.is_far(from, to) && self.faults.slow_link_delay_us > 0 {
+        if self.cluster.is_cross_region(from, to) && self.faults.slow_link_delay_us > 0 {
             self.count("slow records");
             self.faults.slow_link_delay_us
         } else {
@@ -73,7 +73,7 @@ impl World {
     }
 
     /// The additional latency of a merge, in microseconds. `None` if it is lost.
-    fn delay_of_merge(&mut self, message: &Message) -> Option<u64> {
+    fn draw_merge_delay_us(&mut self, message: &Message) -> Option<u64> {
         let Message::Replica(_, header, ReplicaRequest::Merge(merge)) = message else {
             return Some(0);
         };
@@ -133,20 +133,20 @@ impl World {
                 && self
                     .fault_log
                     .replaced
-                    .is_some_and(|one| one.misses_layouts(to, self.now))
+                    .is_some_and(|replaced| replaced.misses_layouts(to, self.now))
             {
                 continue;
             }
-            let Some(merge_delay) = self.delay_of_merge(&message) else {
+            let Some(merge_delay) = self.draw_merge_delay_us(&message) else {
                 continue;
             };
             let link = self.cluster.capacities.get_mut(from);
             let delay = link.map_or(0, |link| link.transmit(self.now, &message))
                 + self.delay().max(self.faults.delay_us_min(to))
                 + merge_delay
-                + self.distance_us(from, to)
+                + self.region_latency_us(from, to)
                 + self.queueing_us(from, to, &message)
-                + self.delay_of_records(from, to, &message);
+                + self.record_transfer_delay_us(from, to, &message);
             let message = message.clone();
             self.schedule(
                 delay,
@@ -161,7 +161,7 @@ impl World {
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, epoch: u64, message: Message) {
-        if self.cluster.running_epoch(to) != Some(epoch) || !self.network.carries(from, to) {
+        if self.cluster.running_epoch(to) != Some(epoch) || !self.network.is_link_up(from, to) {
             return;
         }
         if let Message::Response(id, _) | Message::Reply(id, _) = &message {
@@ -170,7 +170,7 @@ impl World {
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
         self.stats.bytes += bytes.len() as u64;
-        self.note(b"deliver", to, from as u64);
+        self.record_trace_event(b"deliver", to, from as u64);
         self.stats.trace.update(&bytes);
         let mut message = match Message::decode(&bytes) {
             Ok(message) => message,
@@ -198,9 +198,11 @@ impl World {
         (0..self.cluster.hosts.len()).for_each(|i| self.respond_to_notify_requests(i));
         let epochs: Vec<Option<u64>> = (0..self.cluster.hosts.len())
             .map(|i| {
-                self.cluster
-                    .running_epoch(i)
-                    .filter(|_| !self.cluster.hosts[i].paused)
+                if self.cluster.hosts[i].paused {
+                    None
+                } else {
+                    self.cluster.running_epoch(i)
+                }
             })
             .collect();
         let noticed = self.network.check_connections(
@@ -209,10 +211,10 @@ impl World {
             |i| epochs[i],
             |a, b| self.cluster.hosts[a].monitors(b),
         );
-        for (a, b, what) in noticed {
+        for (a, b, change) in noticed {
             let peer = NodeId(b as u64);
-            self.note(b"look", a, b as u64);
-            match what {
+            self.record_trace_event(b"look", a, b as u64);
+            match change {
                 ConnectionChange::Up => self.input(a, Input::Up(peer)),
                 ConnectionChange::Down => self.input(a, Input::Down(peer)),
             }

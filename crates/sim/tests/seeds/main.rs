@@ -1,6 +1,7 @@
 //! Fixed simulator seeds. Run the ignored ones optimised:
 //! `cargo test --profile checked --test seeds -- --ignored --skip release_gate`.
 
+mod binary;
 mod release_gate;
 
 use quorate_protocol::Symptom;
@@ -73,13 +74,14 @@ fn seeds_without_faults_hold() {
 }
 
 /// Checks that all seeds pass, and that each event in `sometimes` happened in at least one of them.
-/// Each change of the protocol moves a rare event to other seeds. So while one is missing, up to
-/// 1,000 further seeds of the last profile run.
+/// Protocol changes move rare events to other seeds, so while one is missing, up to 1,000 further
+/// seeds of the last profile run.
 fn hold(seeds: impl IntoIterator<Item = (u64, Profile)>, sometimes: &[&str]) {
-    let seeds = Vec::from_iter(seeds);
+    let seeds: Vec<_> = seeds.into_iter().collect();
     let (last, profile) = seeds.last().cloned().unwrap();
     let further = (last + 1..=last + 1_000).map(|seed| (seed, profile.clone()));
-    let (given, mut missing) = (seeds.len(), sometimes.to_vec());
+    let given = seeds.len();
+    let mut missing = sometimes.to_vec();
     for (at, (seed, profile)) in seeds.into_iter().chain(further).enumerate() {
         let report = check_seed(seed, &profile);
         assert!(

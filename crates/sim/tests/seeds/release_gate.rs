@@ -188,15 +188,18 @@ fn is_caught(mutant: Mutant, seeds: u64) {
 /// Runs many seeds, for example `QUORATE_SIM_SEEDS=100000..120000 cargo test --profile checked
 /// --test seeds campaign -- --ignored`. `QUORATE_SIM_PROFILE` selects the profile.
 #[test]
-#[ignore = "takes minutes; `quorate sim` does the same with progress"]
+#[ignore = "takes minutes; `quorate-sim` does the same with progress"]
 fn a_campaign_holds() {
     let range = std::env::var("QUORATE_SIM_SEEDS").unwrap_or_else(|_| "1000..2000".to_owned());
     let (first, end) = range.split_once("..").expect("QUORATE_SIM_SEEDS=A..B");
     let number = |text: &str| text.parse::<u64>().expect("QUORATE_SIM_SEEDS=A..B");
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-    let profile = std::env::var("QUORATE_SIM_PROFILE").unwrap_or_else(|_| "short".to_owned());
-    let profile: Profile = profile.parse().expect("QUORATE_SIM_PROFILE");
-    let (mut operations, mut bad) = (0, 0);
+    let profile: Profile = std::env::var("QUORATE_SIM_PROFILE")
+        .unwrap_or_else(|_| "short".to_owned())
+        .parse()
+        .expect("QUORATE_SIM_PROFILE");
+    let mut operations = 0;
+    let mut bad = 0;
     for seed in number(first)..number(end) {
         let report = check_seed(seed, &profile);
         operations += report.operations;

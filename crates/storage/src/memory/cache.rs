@@ -1,5 +1,5 @@
-//! The cache of a simulated disk that is slow. It says which rows are in memory, and counts the
-//! reads for which a real node would wait.
+//! The cache model of a slow simulated disk. It tracks which rows are in memory, and counts the
+//! reads on which a real node would block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -10,21 +10,21 @@ use crate::{
     Family, PrefetchSkipRule, PrefetchTarget, PrefetchTicket, Row, RowRange, snapshot_row,
 };
 
-/// A scan reads the disk once for this many bytes.
+/// A scan costs one disk read per this many bytes.
 const BLOCK_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    /// The rows that were read or written since the last eviction. A key also stands for the block
-    /// in which a seek to it ends.
+    /// The rows that were read or written since the last eviction. A key also represents the block
+    /// in which a seek to that key lands.
     cached: BTreeSet<Row>,
-    /// The rows that were prefetched and not read since. They are not evicted. Otherwise a correct
-    /// node would have cold reads too.
+    /// The rows that were prefetched but not yet read. They are never evicted, because even a
+    /// correct node would otherwise have cold reads.
     announced: BTreeSet<Row>,
-    /// The rows that were evicted since the last [`MemoryDisk::age`], and those before. They must
-    /// be prefetched again.
+    /// The rows evicted since the last [`MemoryDisk::age`], and those evicted in the period before.
+    /// They must be prefetched again.
     evicted: [BTreeSet<Row>; 2],
-    /// The tickets that are not done, by their numbers.
+    /// The pending prefetch tickets, by ticket number.
     pending: BTreeMap<u64, (TicketHandle, Vec<PrefetchTarget>)>,
     last_ticket: u64,
     /// Whether reads of the rows in `evicted` do not count as cold.
@@ -33,8 +33,11 @@ pub(super) struct Cache {
 }
 
 /// The key to which a scan seeks.
-fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
-    range.to.filter(|_| range.reverse).unwrap_or(range.from)
+fn seek_key<'a>(range: &RowRange<'a>) -> &'a [u8] {
+    match range.to {
+        Some(to) if range.reverse => to,
+        _ => range.from,
+    }
 }
 
 fn suffices(image: &Image, PrefetchSkipRule { row, suffices }: &PrefetchSkipRule) -> bool {
@@ -49,24 +52,24 @@ fn snapshot_of(image: &Image, row: &Row) -> Option<Row> {
 }
 
 impl Cache {
-    /// Notes that a row is in memory now. Returns whether a read of it does not count as cold.
+    /// Marks a row as cached. Returns whether this access was warm.
     pub(super) fn touch(&mut self, family: Family, key: &[u8]) -> bool {
         let row = (family, key.to_vec());
         let is_recent = self.allows_rereads && self.evicted.iter().any(|rows| rows.contains(&row));
         is_recent | self.announced.remove(&row) | !self.cached.insert(row)
     }
 
-    /// Counts a lookup.
+    /// Records a point lookup.
     pub(super) fn get(&mut self, family: Family, key: &[u8]) {
         self.cold_reads += u64::from(!self.touch(family, key));
     }
 
-    /// Counts the beginning of a scan.
+    /// Records the seek that starts a scan.
     pub(super) fn seek(&mut self, family: Family, range: &RowRange<'_>) {
-        self.get(family, start(range));
+        self.get(family, seek_key(range));
     }
 
-    /// Counts a row of a scan. `cold_bytes` is the size of the scan's cold rows so far.
+    /// Records a row visited by a scan. `cold_bytes` accumulates the size of the scan's cold rows.
     pub(super) fn next(
         &mut self,
         family: Family,
@@ -89,14 +92,14 @@ impl Cache {
         let is_cached = |row: &Row| self.cached.contains(row) || self.announced.contains(row);
         let is_complete =
             |row: &Row| is_cached(row) && snapshot_of(image, row).iter().all(is_cached);
-        let is_in_memory = |one: &PrefetchTarget| match one {
+        let is_in_memory = wanted.iter().all(|target| match target {
             PrefetchTarget::Row(row) => is_complete(row),
             PrefetchTarget::Range(_) => false,
             PrefetchTarget::Either(first, others) => {
                 is_cached(&first.row) && (suffices(image, first) || others.iter().all(is_complete))
             }
-        };
-        if wanted.iter().all(is_in_memory) {
+        });
+        if is_in_memory {
             return None;
         }
         let (ticket, handle) = PrefetchTicket::new();
@@ -137,8 +140,8 @@ impl Cache {
         if range.to.is_some_and(|to| to <= range.from) {
             return;
         }
-        self.announced.insert((family, start(&range).to_vec()));
-        let mut more = Vec::new();
+        self.announced.insert((family, seek_key(&range).to_vec()));
+        let mut extra_rows = Vec::new();
         let to = range.to.map_or(Bound::Unbounded, Bound::Excluded);
         let all = image.family(family);
         let mut entries = all.range::<[u8], _>((Bound::Included(range.from), to));
@@ -151,23 +154,23 @@ impl Cache {
         };
         while let Some((key, Cell::Valid(value))) = next() {
             self.announced.insert((family, key.to_vec()));
-            if guide(key, value, &mut more) == ControlFlow::Break(()) {
+            if guide(key, value, &mut extra_rows) == ControlFlow::Break(()) {
                 break;
             }
         }
-        self.load_rows(image, more);
+        self.load_rows(image, extra_rows);
     }
 }
 
 impl MemoryDisk {
-    /// From now on, [`Storage::is_slow`](crate::Storage::is_slow) is true, and rows are *cold*
-    /// until they are prefetched, read or written.
+    /// Simulates a slow disk from now on: [`Storage::is_slow`](crate::Storage::is_slow) returns
+    /// true, and rows are *cold* until they are prefetched, read or written.
     pub fn make_slow(&self) {
         self.state.borrow_mut().cache.get_or_insert_default();
     }
 
-    /// Makes all rows cold for [`Storage::prefetch`](crate::Storage::prefetch) again. A row stays
-    /// cached if it was prefetched and not read since.
+    /// Makes all rows cold for [`Storage::prefetch`](crate::Storage::prefetch) again, except those
+    /// that were prefetched but not yet read.
     pub fn evict(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             let cached = std::mem::take(&mut cache.cached);
@@ -183,23 +186,22 @@ impl MemoryDisk {
         }
     }
 
-    /// After two of these calls, a row no longer counts as recently evicted.
+    /// Ages the evicted rows. After two calls, a row no longer counts as recently evicted.
     pub fn age(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             cache.evicted[1] = std::mem::take(&mut cache.evicted[0]);
         }
     }
 
-    /// How often a read of a cold row would have waited for the disk. Each lookup and each seek
-    /// counts, and each 4 KiB of a scan. Lookups of absent rows in [`Family::Meta`] and
-    /// [`Family::Purged`] do not, because the model keeps the filters of these families in memory.
+    /// The number of cold reads that would have blocked on the disk: one per lookup, per seek, and
+    /// per 4 KiB scanned. Lookups of absent rows in [`Family::Meta`] and [`Family::Purged`] do not
+    /// count, because the model keeps the filters of these families in memory.
     pub fn cold_reads(&self) -> u64 {
         let state = self.state.borrow();
         state.cache().map_or(0, |cache| cache.cold_reads)
     }
 
-    /// The numbers of the tickets that are not done, in the order in which they were issued. No
-    /// number is used twice.
+    /// The numbers of the pending prefetch tickets, in issue order. Numbers are never reused.
     pub fn pending_tickets(&self) -> Vec<u64> {
         let state = self.state.borrow();
         let numbers = state
@@ -215,8 +217,8 @@ impl MemoryDisk {
             && let Some((handle, wanted)) = cache.pending.remove(&number)
             && !handle.is_cancelled()
         {
-            for one in wanted {
-                cache.load(&state.visible, one);
+            for target in wanted {
+                cache.load(&state.visible, target);
             }
             handle.finish();
         }

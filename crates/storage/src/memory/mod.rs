@@ -11,8 +11,8 @@
 //! ```
 //!
 //! After a power loss, some of the unsynced batches may survive. [`MemoryDisk::crash`] keeps as
-//! many of them as the caller says. Each batch survives whole, as in a log with checksums. The disk
-//! is single-threaded and deterministic: it uses no clock and no randomness.
+//! many of them as the caller specifies. Each batch survives whole, as in a log with checksums. The
+//! disk is single-threaded and deterministic: it uses no clock and no randomness.
 
 mod cache;
 
@@ -46,7 +46,7 @@ impl Cell {
     }
 }
 
-/// The entries of each family. A clone shares them until one of the two is written to.
+/// The entries of each family. Clones are copy-on-write.
 #[derive(Clone, Debug, Default)]
 struct Image([Rc<BTreeMap<Bytes, Cell>>; Family::ALL.len()]);
 
@@ -88,11 +88,11 @@ struct State {
     /// The last commit that requested a sync.
     sync_requested: CommitSeq,
     failure: Option<String>,
-    /// How often the disk was opened, killed or crashed. A storage with another incarnation belongs
-    /// to a process that has ended.
+    /// How many times the disk was opened, killed or crashed. A [`MemoryStorage`] with a different
+    /// incarnation belongs to a dead process.
     incarnation: u64,
     open: bool,
-    /// The level of the data, see [`Storage::mark_feature_level`].
+    /// The data's feature level. See [`Storage::mark_feature_level`].
     level: u32,
     full: bool,
     fail_next_sync: bool,
@@ -116,7 +116,7 @@ struct State {
 /// The kind of access to a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
-    /// A lookup has asked for the row, which need not exist. Or a scan has visited it.
+    /// A scan visited the row, or a lookup requested it, whether or not it exists.
     Read,
     /// A commit has stored or deleted the row.
     Write,
@@ -169,8 +169,8 @@ impl State {
         Ok(value)
     }
 
-    /// Counts the delete markers that a scan passes in this range.
-    fn pass_markers(&self, family: Family, from: Bound<&[u8]>, to: Bound<&[u8]>) {
+    /// Adds the delete markers that a scan of this range skips to `read_bytes`.
+    fn count_skipped_markers(&self, family: Family, from: Bound<&[u8]>, to: Bound<&[u8]>) {
         if let Some(markers) = &self.markers {
             let passed = markers[family as usize].range::<[u8], _>((from, to));
             let bytes: usize = passed.map(Bytes::len).sum();
@@ -178,13 +178,20 @@ impl State {
         }
     }
 
-    fn check(&self) {
+    fn assert_invariants(&self) {
         assert!(self.durable_up_to.synced <= self.durable_up_to.written);
         assert!(self.durable_up_to.written <= self.last);
         assert_eq!(
             self.tail.len() as u64,
             self.last.0 - self.durable_up_to.synced.0
         );
+    }
+
+    /// Whether an unsynced batch sets or deletes this entry.
+    fn has_unsynced_change(&self, family: Family, key: &[u8]) -> bool {
+        self.tail
+            .iter()
+            .any(|batch| batch.ops().any(|op| op.covers(family, key)))
     }
 
     /// Syncs the first `count` batches of the tail.
@@ -212,7 +219,7 @@ impl State {
         self.failure = None;
         self.open = false;
         self.incarnation += 1;
-        self.check();
+        self.assert_invariants();
     }
 
     fn fail(&mut self, reason: &str) -> CommitEvent {
@@ -221,7 +228,7 @@ impl State {
     }
 }
 
-/// The progress of a disk.
+/// A disk's commit and durability progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommitProgress {
     /// The last commit.
@@ -288,7 +295,7 @@ impl MemoryDisk {
         state.sync_requested = CommitSeq(0);
         state.open = true;
         state.incarnation += 1;
-        state.check();
+        state.assert_invariants();
         MemoryStorage {
             state: Rc::clone(&self.state),
             incarnation: state.incarnation,
@@ -305,7 +312,7 @@ impl MemoryDisk {
         }
     }
 
-    /// The level that [`Storage::mark_feature_level`] has set. At first, it is 0.
+    /// The level set by [`Storage::mark_feature_level`], initially 0.
     pub fn feature_level(&self) -> u32 {
         self.state.borrow().level
     }
@@ -322,8 +329,8 @@ impl MemoryDisk {
         log.unwrap_or_default()
     }
 
-    /// From now on, each delete leaves a marker, as it does in RocksDB until a compaction. The keys
-    /// of the markers that a scan passes count for [`MemoryDisk::read_bytes`].
+    /// From now on, each delete leaves a marker, as in RocksDB until a compaction. The keys of the
+    /// markers that a scan skips count towards [`MemoryDisk::read_bytes`].
     pub fn keep_delete_markers(&self) {
         self.state.borrow_mut().markers.get_or_insert_default();
     }
@@ -371,7 +378,7 @@ impl MemoryDisk {
             let count = target.0 - state.durable_up_to.synced.0;
             state.sync_first(count as usize);
         }
-        state.check();
+        state.assert_invariants();
         CommitEvent::Durable(state.durable_up_to)
     }
 
@@ -398,15 +405,14 @@ impl MemoryDisk {
         unsynced - state.tail.len()
     }
 
-    /// The next sync that has something to sync fails, and the engine fails with it. The
-    /// batches of that sync stay written, and a later [`MemoryDisk::crash`] decides whether they
-    /// survive.
+    /// Makes the next non-empty sync fail, which fails the engine. The batches of that sync remain
+    /// written, and a later [`MemoryDisk::crash`] decides whether they survive.
     pub fn fail_next_sync(&self) {
         self.state.borrow_mut().fail_next_sync = true;
     }
 
-    /// Sets whether the disk is full. On a full disk the next write fails, and then the engine has
-    /// failed. Reads still work.
+    /// Sets whether the disk is full. On a full disk the next write fails, which fails the engine.
+    /// Reads still work.
     pub fn set_full(&self, full: bool) {
         self.state.borrow_mut().full = full;
     }
@@ -432,22 +438,20 @@ impl MemoryDisk {
             return false;
         };
         cell.corrupt();
-        let rewritten = |batch: &Batch| batch.ops().any(|op| op.covers(family, key));
-        if !state.tail.iter().any(rewritten) {
+        if !state.has_unsynced_change(family, key) {
             let visible = state.visible.family_mut(family).get_mut(key);
             visible.expect("no unsynced batch has removed it").corrupt();
         }
         true
     }
 
-    /// From now on, a scan does not know the key of a corrupt entry, as with a corrupt block of
-    /// RocksDB. It reports the last entry before it, or the key where the scan began.
+    /// From now on, a scan cannot identify the key of a corrupt entry, as with a corrupt RocksDB
+    /// block. It reports the preceding entry's key, or the scan's start key.
     pub fn hide_corrupt_keys(&self) {
         self.state.borrow_mut().hides_corrupt_keys = true;
     }
 
-    /// Makes the corrupt entries of a family readable again, as after a fault of the memory or of a
-    /// cable.
+    /// Makes a family's corrupt entries readable again, as after a transient memory or cable fault.
     pub fn heal(&self, family: Family) {
         let state = &mut *self.state.borrow_mut();
         for image in [&mut state.synced, &mut state.visible] {
@@ -467,8 +471,7 @@ impl MemoryDisk {
         if state.synced.family_mut(family).remove(key).is_none() {
             return false;
         }
-        let rewritten = |batch: &Batch| batch.ops().any(|op| op.covers(family, key));
-        if !state.tail.iter().any(rewritten) {
+        if !state.has_unsynced_change(family, key) {
             state.visible.family_mut(family).remove(key);
         }
         true
@@ -532,7 +535,7 @@ impl MemoryStorage {
         state
     }
 
-    /// The state for reads. A visitor may read other rows.
+    /// Borrows the state immutably, so that a visitor can read other rows during a scan.
     fn shared_state(&self) -> Ref<'_, State> {
         let state = self.state.borrow();
         assert_eq!(state.incarnation, self.incarnation, "this process is dead");
@@ -611,7 +614,8 @@ impl Storage for MemoryStorage {
         if let Some(mut cache) = state.cache() {
             cache.seek(family, &rows);
         }
-        let (mut last, mut cold_bytes) = (from, 0);
+        let mut last = from;
+        let mut cold_bytes = 0;
         let mut entries = state.visible.family(family).range::<[u8], _>(range);
         let mut next = || {
             if reverse {
@@ -640,12 +644,12 @@ impl Storage for MemoryStorage {
                 } else {
                     (range.0, Bound::Included(last))
                 };
-                state.pass_markers(family, start, end);
+                state.count_skipped_markers(family, start, end);
                 return Ok(());
             }
             state.count_read(family)?;
         }
-        state.pass_markers(family, range.0, range.1);
+        state.count_skipped_markers(family, range.0, range.1);
         Ok(())
     }
 
@@ -688,9 +692,9 @@ impl Storage for MemoryStorage {
             }
         }
         if let Some(mut cache) = state.cache() {
-            batch
-                .ops()
-                .for_each(|op| _ = cache.touch(op.family, &op.key));
+            for op in batch.ops() {
+                cache.touch(op.family, &op.key);
+            }
         }
         state.visible.apply(&batch);
         state.tail.push_back(batch);

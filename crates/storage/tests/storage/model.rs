@@ -188,7 +188,8 @@ pub(crate) fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(),
                 let visited = engine
                     .storage()
                     .visit_range(family, range, &mut |key, value| {
-                        let (key, value) = (key.to_vec(), value.to_vec());
+                        let key = key.to_vec();
+                        let value = value.to_vec();
                         got.push((Bytes::from(key), Bytes::from(value)));
                         if got.len() < end {
                             ControlFlow::Continue(())

@@ -29,14 +29,14 @@ pub enum CredentialsError {
         .path.display()
     )]
     Read {
-        /// Which of the three files it is.
+        /// A description of the file, such as "the private key".
         what: &'static str,
         /// The path of the file.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The file does not contain what it should.
+    /// The file's contents are invalid.
     #[error("failed to load {file}: {reason}")]
     Unusable {
         /// The file.
@@ -99,8 +99,8 @@ pub enum CredentialsError {
 /// by less than a day.
 pub(crate) const BACKDATE: Duration = Duration::from_secs(86_400);
 
-/// The longest time before its expiry at which a certificate is due for renewal. It allows for a
-/// few weeks without anybody looking.
+/// The maximum time before expiry at which a certificate becomes due for renewal. It leaves a
+/// margin of a few unattended weeks.
 const RENEW_BEFORE_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The validity period of a certificate.
@@ -127,12 +127,12 @@ impl Validity {
         self.renew_from() <= SystemTime::now()
     }
 
-    fn of(from: SystemTime, until: SystemTime) -> Self {
-        // Certificates of this crate's CA are backdated. If this one is not, only its own
-        // dates are known.
-        let since = Some(from + BACKDATE).filter(|since| *since < until);
+    fn from_dates(from: SystemTime, until: SystemTime) -> Self {
+        // This crate's CA backdates certificates, so undo that to get the issue time. If the result
+        // is not before the expiry, the certificate was not backdated.
+        let issued = from + BACKDATE;
         Validity {
-            since: since.unwrap_or(from),
+            since: if issued < until { issued } else { from },
             until,
         }
     }
@@ -141,7 +141,7 @@ impl Validity {
 /// A certificate without its key. It is not verified, and may have expired.
 #[derive(Debug)]
 pub struct Certificate {
-    /// The party that it names.
+    /// The identity in the certificate.
     pub name: PeerName,
     /// Its validity period.
     pub validity: Validity,
@@ -156,11 +156,13 @@ impl Certificate {
     /// If the file cannot be read, or contains no certificate with a Quorate name.
     pub fn read(path: &Path) -> Result<Self, CredentialsError> {
         let text = PemText::read(path, "the certificate")?;
-        let chain = certificates(&text)?;
-        let (from, until) = dates(&chain[0]).map_err(|error| unusable(&text, error))?;
+        let chain = parse_certificates(&text)?;
+        let (from, until) =
+            validity_dates(&chain[0]).map_err(|error| unusable_pem_error(&text, error))?;
         Ok(Certificate {
-            name: PeerName::from_certificate(&chain[0]).map_err(|error| unusable(&text, error))?,
-            validity: Validity::of(from, until),
+            name: PeerName::from_certificate(&chain[0])
+                .map_err(|error| unusable_pem_error(&text, error))?,
+            validity: Validity::from_dates(from, until),
             chain,
         })
     }
@@ -169,15 +171,15 @@ impl Certificate {
     #[must_use]
     pub fn is_issued_by(&self, ca: &str) -> bool {
         let mut roots = RootCertStore::empty();
-        let authorities = certificates(&PemText::new(ca, "the CA")).unwrap_or_default();
+        let authorities = parse_certificates(&PemText::new(ca, "the CA")).unwrap_or_default();
         roots.add_parsable_certificates(authorities);
         let at = self.validity.until.min(SystemTime::now());
         verify::is_trusted(&roots, &self.chain, at, KeyUsage::client_auth())
     }
 }
 
-/// A CA, a certificate issued by it, and the certificate's private key. They are checked, and cheap
-/// to clone.
+/// A validated combination of a CA, a certificate issued by it, and the certificate's private key.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Credentials {
     roots: Arc<RootCertStore>,
@@ -195,7 +197,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// PEM text, and its name for errors.
+/// PEM text, and the name by which error messages refer to it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PemText {
     pem: Vec<u8>,
@@ -203,16 +205,16 @@ pub struct PemText {
 }
 
 impl PemText {
-    /// Text in memory. `what` says what it contains, for errors.
+    /// Wraps in-memory text. `description` names its contents in error messages.
     #[must_use]
-    pub fn new(pem: impl AsRef<[u8]>, what: &str) -> Self {
+    pub fn new(pem: impl AsRef<[u8]>, description: &str) -> Self {
         PemText {
             pem: pem.as_ref().to_vec(),
-            name: format!("({what}, inline PEM)"),
+            name: format!("({description}, inline PEM)"),
         }
     }
 
-    /// Reads a file. `what` says what it contains, such as "the CA certificate".
+    /// Reads a file. `what` names its contents in error messages, such as "the CA certificate".
     ///
     /// # Errors
     ///
@@ -254,7 +256,7 @@ impl Credentials {
         )
     }
 
-    /// The same for PEM text in memory.
+    /// Like [`Credentials::load`], for in-memory PEM text.
     ///
     /// # Errors
     ///
@@ -271,7 +273,7 @@ impl Credentials {
         )
     }
 
-    /// The same for any combination of files and texts.
+    /// Like [`Credentials::load`], for any combination of files and in-memory text.
     ///
     /// # Errors
     ///
@@ -281,7 +283,7 @@ impl Credentials {
         certificate: &PemText,
         key: &PemText,
     ) -> Result<Self, CredentialsError> {
-        let authorities = certificates(ca)?;
+        let authorities = parse_certificates(ca)?;
         let mut roots = RootCertStore::empty();
         let mut expired = None;
         for authority in &authorities {
@@ -292,21 +294,23 @@ impl Credentials {
             }
             roots
                 .add(authority.clone())
-                .map_err(|error| unusable(ca, error))?;
+                .map_err(|error| unusable_pem_error(ca, error))?;
         }
-        if let Some(until) = expired.filter(|_| roots.is_empty()) {
+        if let Some(until) = expired
+            && roots.is_empty()
+        {
             let reason = format!("CA expired on {until}; rotate it or check the system clock");
-            return Err(unusable(ca, reason));
+            return Err(unusable_pem_error(ca, reason));
         }
         let roots = Arc::new(roots);
 
-        let chain = certificates(certificate)?;
+        let chain = parse_certificates(certificate)?;
         let leaf = chain[0].clone();
         let validity = check_dates(&leaf, &certificate.name)?;
-        let pair = Arc::new(pair_of(&chain, certificate, key)?);
+        let pair = Arc::new(find_matching_key(&chain, certificate, key)?);
 
         // This is the same check that every acceptor makes.
-        verify::client_chain(roots.clone())
+        verify::client_chain_verifier(roots.clone())
             .verify_client_cert(&leaf, &chain[1..], UnixTime::now())
             .map_err(|error| CredentialsError::NotIssued {
                 certificate: certificate.name.clone(),
@@ -333,7 +337,7 @@ impl Credentials {
         {
             let reason =
                 "node certificates require the extended key usages serverAuth and clientAuth";
-            return Err(unusable(certificate, reason));
+            return Err(unusable_pem_error(certificate, reason));
         }
         Ok(Credentials {
             roots,
@@ -344,7 +348,7 @@ impl Credentials {
         })
     }
 
-    /// The party that the certificate belongs to.
+    /// The identity in the certificate.
     #[must_use]
     pub fn name(&self) -> &PeerName {
         &self.name
@@ -376,12 +380,12 @@ impl Credentials {
         self.roots.clone()
     }
 
-    pub(crate) fn pair(&self) -> Arc<CertifiedKey> {
+    pub(crate) fn certified_key(&self) -> Arc<CertifiedKey> {
         self.pair.clone()
     }
 }
 
-fn unusable(source: &PemText, reason: impl fmt::Display) -> CredentialsError {
+fn unusable_pem_error(source: &PemText, reason: impl fmt::Display) -> CredentialsError {
     CredentialsError::Unusable {
         file: source.name.clone(),
         reason: reason.to_string(),
@@ -416,76 +420,81 @@ fn path_expiry(authority: &CertificateDer<'_>, chain: &[CertificateDer<'_>]) -> 
             None,
         )
         .ok()?;
-    let (_, mut expiry) = dates(authority).ok()?;
+    let (_, mut expiry) = validity_dates(authority).ok()?;
     for intermediate in path.intermediate_certificates() {
-        let (_, until) = dates(&intermediate.der()).ok()?;
+        let (_, until) = validity_dates(&intermediate.der()).ok()?;
         expiry = expiry.min(until);
     }
     Some(expiry)
 }
 
 /// Combines the certificate with its key, which is one of those in the file.
-fn pair_of(
+fn find_matching_key(
     chain: &[CertificateDer<'static>],
     certificate: &PemText,
     key: &PemText,
 ) -> Result<CertifiedKey, CredentialsError> {
-    let none =
-        |error: &dyn fmt::Display| unusable(key, format!("no PEM private key found ({error})"));
+    let no_key_error = |error: &dyn fmt::Display| {
+        unusable_pem_error(key, format!("no PEM private key found ({error})"))
+    };
     let mut mismatch = None;
     for private in PrivateKeyDer::pem_slice_iter(&key.pem) {
-        let private = private.map_err(|error| none(&error))?;
+        let private = private.map_err(|error| no_key_error(&error))?;
         match CertifiedKey::from_der(chain.to_vec(), private, &provider()) {
             Ok(pair) => return Ok(pair),
             Err(rustls::Error::InconsistentKeys(_)) => {
-                let (key, certificate) = (key.name.clone(), certificate.name.clone());
+                let key = key.name.clone();
+                let certificate = certificate.name.clone();
                 mismatch = Some(CredentialsError::KeyMismatch { key, certificate });
             }
-            Err(error) => return Err(unusable(key, error)),
+            Err(error) => return Err(unusable_pem_error(key, error)),
         }
     }
-    Err(mismatch.unwrap_or_else(|| none(&"missing PRIVATE KEY section")))
+    Err(mismatch.unwrap_or_else(|| no_key_error(&"missing PRIVATE KEY section")))
 }
 
 /// Reads at least one certificate, or returns an error that names the file.
-fn certificates(source: &PemText) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
+fn parse_certificates(source: &PemText) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&source.pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| unusable(source, format!("malformed PEM ({error})")))?;
+        .map_err(|error| unusable_pem_error(source, format!("malformed PEM ({error})")))?;
     if certificates.is_empty() {
-        return Err(unusable(source, "no PEM certificate found"));
+        return Err(unusable_pem_error(source, "no PEM certificate found"));
     }
     Ok(certificates)
 }
 
 /// Returns the validity period of a certificate, or an error if the current time is outside it.
 fn check_dates(certificate: &CertificateDer<'_>, file: &str) -> Result<Validity, CredentialsError> {
-    let (from, until) = dates(certificate).map_err(|error| CredentialsError::Unusable {
-        file: file.to_owned(),
-        reason: format!("malformed certificate ({error})"),
-    })?;
+    let (from, until) =
+        validity_dates(certificate).map_err(|error| CredentialsError::Unusable {
+            file: file.to_owned(),
+            reason: format!("malformed certificate ({error})"),
+        })?;
     let now = SystemTime::now();
-    let text = |at| humantime::format_rfc3339_seconds(at).to_string();
+    let format_time = |at| humantime::format_rfc3339_seconds(at).to_string();
     if now > until {
         return Err(CredentialsError::Expired {
             file: file.to_owned(),
-            until: text(until),
+            until: format_time(until),
         });
     }
     if now < from {
         return Err(CredentialsError::NotYetValid {
             file: file.to_owned(),
-            from: text(from),
+            from: format_time(from),
         });
     }
-    Ok(Validity::of(from, until))
+    Ok(Validity::from_dates(from, until))
 }
 
-/// The times between which a certificate is valid.
+/// Returns a certificate's `notBefore` and `notAfter` times.
 ///
-/// webpki tells them only in the errors of its checks. It checks the dates before anything else, so
-/// this checks the certificate at a time before its first date, and at one after its last date.
-fn dates(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), webpki::Error> {
+/// webpki only exposes them in verification errors. It checks the dates before anything else, so
+/// this verifies the certificate once at a time before its validity period, and once after it.
+fn validity_dates(
+    certificate: &CertificateDer<'_>,
+) -> Result<(SystemTime, SystemTime), webpki::Error> {
     let certificate = EndEntityCert::try_from(certificate)?;
     let error_at = |seconds| {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
@@ -493,12 +502,12 @@ fn dates(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), w
         let checked = certificate.verify_for_usage(&[], &[], &[], time, usage, None, None);
         checked.err().unwrap_or(webpki::Error::BadDerTime)
     };
-    let at = |time: UnixTime| UNIX_EPOCH + Duration::from_secs(time.as_secs());
+    let to_system_time = |time: UnixTime| UNIX_EPOCH + Duration::from_secs(time.as_secs());
     match (error_at(0), error_at(u64::MAX)) {
         (
             webpki::Error::CertNotValidYet { not_before, .. },
             webpki::Error::CertExpired { not_after, .. },
-        ) => Ok((at(not_before), at(not_after))),
+        ) => Ok((to_system_time(not_before), to_system_time(not_after))),
         (error, _) => Err(error),
     }
 }

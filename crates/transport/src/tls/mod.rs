@@ -22,25 +22,26 @@ pub(crate) use verify::is_trusted;
 
 use crate::identity::{Identity, PeerName};
 
-/// The ALPN name of the protocol with its format. Both sides of a connection must offer it.
-pub(crate) fn protocol() -> String {
+/// The ALPN protocol name, which includes the format version. Both sides of a connection must offer
+/// it.
+pub(crate) fn alpn_name() -> String {
     format!("quorate/{FORMAT}")
 }
 
-/// Between nodes, the name of the protocol ends with this and a level.
+/// Between nodes, the ALPN name ends with this suffix and a feature level.
 const LEVEL: &str = "+level";
 
-/// The protocols of an endpoint that knows the levels up to this one, the preferred one first. An
-/// acceptor chooses the first of its protocols that the dialler offers too.
-fn protocols(max_feature_level: Option<u32>) -> Vec<Vec<u8>> {
+/// Returns the ALPN names for an endpoint that supports feature levels up to the given one, in
+/// order of preference. An acceptor chooses the first of its names that the dialler also offers.
+fn alpn_names(max_feature_level: Option<u32>) -> Vec<Vec<u8>> {
     let levels = max_feature_level
         .into_iter()
         .flat_map(|newest| (1..=newest).rev());
-    let names = levels.map(|level| format!("{}{LEVEL}{level}", protocol()));
-    names.chain([protocol()]).map(String::into_bytes).collect()
+    let names = levels.map(|level| format!("{}{LEVEL}{level}", alpn_name()));
+    names.chain([alpn_name()]).map(String::into_bytes).collect()
 }
 
-/// The highest level that both sides of an established connection know, if both have named levels.
+/// Returns the feature level negotiated on an established connection, if both sides offered levels.
 pub(crate) fn shared_feature_level(quic: &quinn::Connection) -> Option<u32> {
     let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let protocol = String::from_utf8(handshake.protocol?).ok()?;
@@ -72,7 +73,7 @@ impl ExpectedPeer {
         }
     }
 
-    /// Whether this party of the cluster is an expected one.
+    /// Whether the peer's identity matches this expectation.
     pub(crate) fn admits(self, identity: &Identity) -> bool {
         match (self, identity) {
             (ExpectedPeer::Node(id), Identity::Node(found)) => id == *found,
@@ -87,7 +88,8 @@ pub(crate) struct ClientTlsState {
     pub(crate) config: quinn::ClientConfig,
     pub(crate) server_name: String,
     /// The name in the peer's certificate, set once the certificate is known to be issued by the
-    /// cluster's CA. If the handshake fails, it tells a wrong node from a wrong certificate.
+    /// cluster's CA. After a failed handshake, it distinguishes a wrong node from an invalid
+    /// certificate.
     pub(crate) presented: Arc<OnceLock<PeerName>>,
 }
 
@@ -112,14 +114,17 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// The configuration for accepting. Clients must show a certificate of this CA and this cluster.
+/// Builds the server configuration. Diallers must present a certificate from this CA and for this
+/// cluster.
 pub(crate) fn node_config(credentials: &Credentials, level: Option<u32>) -> quinn::ServerConfig {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .with_client_cert_verifier(Arc::new(verify::AcceptVerifier::new(credentials)))
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.pair())));
-    config.alpn_protocols = protocols(level);
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(
+            credentials.certified_key(),
+        )));
+    config.alpn_protocols = alpn_names(level);
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let config = QuicServerConfig::try_from(config).expect("AES-128 is among the suites");
@@ -139,8 +144,10 @@ pub(crate) fn dial_config(
         .expect("ring has TLS 1.3")
         .dangerous() // Our verifier lets webpki check the chain, and only adds checks.
         .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.pair())));
-    config.alpn_protocols = protocols(level);
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(
+            credentials.certified_key(),
+        )));
+    config.alpn_protocols = alpn_names(level);
     config.resumption = rustls::client::Resumption::disabled();
     let config = QuicClientConfig::try_from(config).expect("AES-128 is among the suites");
     ClientTlsState {

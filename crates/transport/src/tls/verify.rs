@@ -1,6 +1,6 @@
-//! The certificate checks of both sides. webpki checks the chain: issuer, signature, dates and
-//! purpose. This module also requires that the certificate names a party of *this* cluster and, for
-//! a dialler, the expected node.
+//! Certificate verification for both sides. webpki checks the chain: issuer, signature, dates and
+//! purpose. This module also requires that the certificate belongs to *this* cluster and, when
+//! dialling, to the expected node.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -19,8 +19,8 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::{Credentials, ExpectedPeer, provider};
 use crate::identity::PeerName;
 
-/// A reason of this module to reject a certificate. The peer receives this text as the reason of
-/// the close, so both logs say the same.
+/// A certificate rejection by this module. The peer receives the text as the close reason, so both
+/// sides log the same message.
 #[derive(Debug)]
 struct VerificationError(String);
 
@@ -38,7 +38,7 @@ fn reject(reason: String) -> Error {
     ))))
 }
 
-fn name_of(certificate: &CertificateDer<'_>) -> Result<PeerName, Error> {
+fn parse_peer_name(certificate: &CertificateDer<'_>) -> Result<PeerName, Error> {
     PeerName::from_certificate(certificate).map_err(|error| reject(error.to_string()))
 }
 
@@ -96,7 +96,7 @@ impl ServerCertVerifier for DialVerifier {
     ) -> Result<ServerCertVerified, Error> {
         // webpki checks the certificate against the name that the certificate itself contains. The
         // comparison with the expected node follows below, because "any node" is not a name.
-        let name = name_of(end_entity)?;
+        let name = parse_peer_name(end_entity)?;
         let dns = name.to_dns().map_err(|error| reject(error.to_string()))?;
         let own_name = ServerName::try_from(dns).map_err(|error| reject(error.to_string()))?;
         let verified = self.chain.verify_server_cert(
@@ -156,14 +156,16 @@ pub(super) struct AcceptVerifier {
 impl AcceptVerifier {
     pub(super) fn new(credentials: &Credentials) -> Self {
         AcceptVerifier {
-            chain: client_chain(credentials.roots()),
+            chain: client_chain_verifier(credentials.roots()),
             cluster: credentials.name().cluster,
         }
     }
 }
 
 /// webpki's check of a dialler's certificate.
-pub(super) fn client_chain(roots: Arc<rustls::RootCertStore>) -> Arc<dyn ClientCertVerifier> {
+pub(super) fn client_chain_verifier(
+    roots: Arc<rustls::RootCertStore>,
+) -> Arc<dyn ClientCertVerifier> {
     WebPkiClientVerifier::builder_with_provider(roots, provider())
         .build()
         .expect("credentials hold at least one CA")
@@ -183,7 +185,7 @@ impl ClientCertVerifier for AcceptVerifier {
         let verified = self
             .chain
             .verify_client_cert(end_entity, intermediates, now)?;
-        let name = name_of(end_entity)?;
+        let name = parse_peer_name(end_entity)?;
         if name.cluster != self.cluster {
             let ours = self.cluster;
             return Err(reject(format!(

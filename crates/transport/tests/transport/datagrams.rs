@@ -18,7 +18,8 @@ fn datagrams_and_frames_share_a_connection() {
         near.send("a frame").unwrap();
         near.send_datagram(vec![1; FITS]).unwrap();
         far.send_datagram("back").unwrap();
-        let (there, back) = (far_in.datagrams(), near_in.datagrams());
+        let there = far_in.datagrams();
+        let back = near_in.datagrams();
         assert_eq!(there.recv().await.unwrap(), vec![1; FITS]);
         assert_eq!(back.recv().await.unwrap(), "back");
         assert_eq!(far_in.recv().await.unwrap(), ["a frame"]);
@@ -62,7 +63,8 @@ fn old_datagrams_make_room_for_new_ones() {
             tokio::time::sleep(Duration::from_micros(100)).await;
         }
         let datagrams = far_in.datagrams();
-        let (mut received, mut last) = (0, 0);
+        let mut received = 0;
+        let mut last = 0;
         while last < count - 1 {
             let datagram = datagrams.recv().await.unwrap();
             last = u32::from_be_bytes(datagram[..4].try_into().unwrap());
@@ -83,7 +85,8 @@ fn large_frames_do_not_delay_datagrams() {
         });
         let (near, far) = pair.connect().await;
         let ((near, _near_in), (_far, mut far_in)) = (near.split(), far.split());
-        let (frames, size) = (4, 8 << 20);
+        let frames = 4;
+        let size = 8 << 20;
         let began = Instant::now();
         for _ in 0..frames {
             near.send(vec![7; size]).unwrap();

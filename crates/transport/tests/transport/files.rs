@@ -37,7 +37,8 @@ fn a_ca_is_saved_loaded_and_never_overwritten() {
     assert_eq!(loaded.cluster(), CLUSTER);
     assert_eq!(loaded.certificate_pem(), authority.certificate_pem());
     let issued = loaded.issue(&Identity::Node(7), DAY).unwrap();
-    let (certificate, key) = (dir.path().join("node.pem"), dir.path().join("node.key"));
+    let certificate = dir.path().join("node.pem");
+    let key = dir.path().join("node.key");
     issued.save(&certificate, &key).unwrap();
     assert!(matches!(
         issued.save(&certificate, &key),
@@ -250,7 +251,9 @@ fn a_new_certificate_is_valid_for_a_clock_that_is_hours_behind() {
 fn the_matching_key_is_found_among_several_in_a_file() {
     let authority = CertificateAuthority::create(CLUSTER).unwrap();
     let issue = || authority.issue(&Identity::Node(1), DAY).unwrap();
-    let (old, new, other) = (issue(), issue(), issue());
+    let old = issue();
+    let new = issue();
+    let other = issue();
     let both = format!("{}{}", old.key_pem, new.key_pem);
     let ca = authority.certificate_pem();
     for issued in [&old, &new] {
@@ -266,10 +269,8 @@ fn the_matching_key_is_found_among_several_in_a_file() {
 #[test]
 fn only_the_key_of_a_signing_request_is_used() {
     let authority = CertificateAuthority::create(CLUSTER).unwrap();
-    let (key, other) = (
-        PendingKey::generate().unwrap(),
-        PendingKey::generate().unwrap(),
-    );
+    let key = PendingKey::generate().unwrap();
+    let other = PendingKey::generate().unwrap();
     let signed = authority
         .sign(key.request(), &Identity::Node(3), 0, DAY)
         .unwrap();
@@ -304,8 +305,10 @@ fn the_ca_expiry_is_that_of_the_path_that_validates_the_certificate() {
     let root = |year| ca("root", year).self_signed(&root_key).unwrap().pem();
     let other = |year| ca("other", year).self_signed(&other_key).unwrap().pem();
     let root_issuer = Issuer::new(ca("root", 2300), &root_key);
-    let middle = ca("middle", 2200).signed_by(&middle_key, &root_issuer);
-    let middle = middle.unwrap().pem();
+    let middle = ca("middle", 2200)
+        .signed_by(&middle_key, &root_issuer)
+        .unwrap()
+        .pem();
     let name = PeerName {
         cluster: CLUSTER,
         identity: client(),

@@ -69,7 +69,8 @@ fn small_frames_keep_their_order_and_come_in_batches() {
         for n in 0..count {
             near.send(n.to_be_bytes().to_vec()).unwrap();
         }
-        let (mut next, mut reads) = (0, 0);
+        let mut next = 0;
+        let mut reads = 0;
         while next < count {
             reads += 1;
             for frame in far.recv().await.unwrap() {
@@ -327,7 +328,8 @@ fn nodes_dial_each_other_over_ipv6() {
             two.dial(one.local_addr(), ExpectedPeer::Node(1)),
             acceptor.accept()
         );
-        let (mut near, mut far) = (dialled.unwrap(), accepted.unwrap());
+        let mut near = dialled.unwrap();
+        let mut far = accepted.unwrap();
         assert_eq!(far.peer(), &Identity::Node(2));
         EndpointPair::works(&mut near, &mut far).await;
     });
@@ -380,8 +382,9 @@ fn both_sides_learn_the_highest_level_that_they_share() {
             [2, 2, 2],
             [3, 2, 2],
             [2, 3, 2],
-        ];
-        let of_nodes = of_nodes.into_iter().map(|levels| levels.map(Some));
+        ]
+        .into_iter()
+        .map(|levels| levels.map(Some));
         let of_client = [Some(2), None, None];
         for [accepting, dialling, shared] in of_nodes.chain([of_client]) {
             let knowing = |feature_level| TransportSettings {

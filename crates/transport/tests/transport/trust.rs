@@ -79,7 +79,6 @@ fn a_client_without_a_certificate_is_rejected() {
     });
 }
 
-/// The previews have the name `quorate/1`.
 #[test]
 fn another_format_is_rejected_by_both_sides() {
     run(async {
@@ -428,14 +427,17 @@ fn renewed(
 }
 
 /// The certificate that an acceptor shows to new connections.
-async fn shown_by(pair: &EndpointPair) -> Vec<u8> {
+async fn presented_certificate(pair: &EndpointPair) -> Vec<u8> {
     let issued = pair.authority.issue(&client(), DAY).unwrap();
     let own = (&*issued.certificate_pem, &*issued.key_pem);
     let raw = raw_client(Some(own), &alpn());
     let address = pair.node.local_addr();
     let connection = raw.connect(address, "any.quorate").unwrap().await.unwrap();
-    let chain = connection.peer_identity().unwrap();
-    let chain = chain.downcast::<Vec<CertificateDer<'static>>>().unwrap();
+    let chain = connection
+        .peer_identity()
+        .unwrap()
+        .downcast::<Vec<CertificateDer<'static>>>()
+        .unwrap();
     chain[0].to_vec()
 }
 
@@ -444,13 +446,13 @@ fn a_renewed_endpoint_uses_the_new_certificate_for_new_connections() {
     run(async {
         let mut pair = pair(calm());
         let (mut near, mut far) = pair.connect().await;
-        let before = shown_by(&pair).await;
-        assert_eq!(before, shown_by(&pair).await);
+        let before = presented_certificate(&pair).await;
+        assert_eq!(before, presented_certificate(&pair).await);
         pair.node
             .renew(&renewed(&pair.authority, Identity::Node(1), DAY))
             .unwrap();
         EndpointPair::works(&mut near, &mut far).await;
-        let after = shown_by(&pair).await;
+        let after = presented_certificate(&pair).await;
         assert_ne!(before, after);
 
         // Credentials of another node, of a client, or of another cluster change nothing.
@@ -463,7 +465,7 @@ fn a_renewed_endpoint_uses_the_new_certificate_for_new_connections() {
             let rejected = pair.node.renew(&other).unwrap_err();
             assert_eq!(&rejected.found, other.name());
         }
-        assert_eq!(after, shown_by(&pair).await);
+        assert_eq!(after, presented_certificate(&pair).await);
         EndpointPair::works(&mut near, &mut far).await;
         let (mut near, mut far) = pair.connect().await;
         EndpointPair::works(&mut near, &mut far).await;

@@ -155,7 +155,8 @@ impl Proposer {
 
     /// Ends an `Accept` round that has its quorum. Returns whether a client got a response.
     pub(super) fn commit(&mut self, history: &mut History) -> bool {
-        let (merged, had_read) = (self.chosen, self.read.is_some());
+        let merged = self.chosen;
+        let had_read = self.read.is_some();
         let acknowledged = merged & self.waiting;
         self.proposal.log &= !merged;
         self.waiting &= !merged;

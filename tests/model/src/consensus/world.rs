@@ -123,7 +123,8 @@ impl World {
     }
 
     fn proposer_steps(&self, bounds: &Bounds, me: usize, steps: &mut Vec<Step>) {
-        let (node, proposer) = (&self.nodes[me], &self.proposers[bounds.index(me)]);
+        let node = &self.nodes[me];
+        let proposer = &self.proposers[bounds.index(me)];
         if self.budget.prepares[bounds.index(me)] > 0 {
             steps.push(Step::Prepare(me));
             let [own, highest] = self.next_ballots(bounds, me);
@@ -256,7 +257,8 @@ impl World {
             Step::Sync(me) => self.sync(bounds, me),
             Step::Delay(me) => {
                 self.budget.late_requests -= 1;
-                let (round, stage) = (self.proposers[bounds.index(me)].round, self.nodes[me].stage);
+                let round = self.proposers[bounds.index(me)].round;
+                let stage = self.nodes[me].stage;
                 self.late = round.map(|round| (round.request, stage.version()));
             }
             Step::Deliver(me) => {
@@ -321,8 +323,10 @@ impl World {
     }
 
     fn vote(&mut self, bounds: &Bounds, me: usize, owner: usize) {
-        let round = self.proposers[bounds.index(owner)].round.as_mut();
-        let round = round.expect("a round is in flight");
+        let round = self.proposers[bounds.index(owner)]
+            .round
+            .as_mut()
+            .expect("a round is in flight");
         let acceptor = &mut self.nodes[me].memory;
         assert!(acceptor.handle(bounds, round.request));
         round.votes |= 1 << me;

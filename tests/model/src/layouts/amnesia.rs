@@ -172,8 +172,9 @@ impl Bounds {
     }
 
     fn node_count(&self) -> usize {
-        let proposers = self.proposers.iter();
-        proposers.fold(self.acceptors, |count, node| count.max(node + 1))
+        self.proposers
+            .iter()
+            .fold(self.acceptors, |count, node| count.max(node + 1))
     }
 
     fn all_acceptors(&self) -> Nodes {

@@ -189,7 +189,11 @@ impl Bounds {
                 Some(Defect::WritesSkipNewHome) => at > stage.reading(),
                 _ => false,
             };
-            let home = self.other_home(owner, stage, at).filter(|_| !skips_home);
+            let home = if skips_home {
+                None
+            } else {
+                self.other_home(owner, stage, at)
+            };
             is_majority(acks, local) && home.is_none_or(|home| is_majority(acks, home.nodes()))
         })
     }
@@ -205,7 +209,11 @@ impl Bounds {
         let home = self.other_home(owner, stage, layout);
         let is_away = home.is_some() && !self.has(Defect::TrustsOwnCopy);
         let reads = is_away || !(world.is_caught_up || self.has(Defect::NoCatchUp));
-        let home = home.filter(|_| !self.has(Defect::ReadsSkipHome));
+        let home = if self.has(Defect::ReadsSkipHome) {
+            None
+        } else {
+            home
+        };
         let mut asked = std::iter::once(owner).chain(home);
         world.holders & 1 << owner.first() != 0
             || reads && asked.any(|region| is_majority(world.holders, region.nodes()))

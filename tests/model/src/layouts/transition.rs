@@ -323,8 +323,9 @@ impl Bounds {
             newest: write.newest,
         });
         self.counted(write).into_iter().all(|at| {
-            let mut ways = self.needed(dead, self.layouts[at]).into_iter();
-            ways.any(|(whose, needed)| (write.acks & whose).count_ones() >= needed)
+            self.needed(dead, self.layouts[at])
+                .into_iter()
+                .any(|(whose, needed)| (write.acks & whose).count_ones() >= needed)
         })
     }
 
@@ -339,8 +340,10 @@ impl Bounds {
             knows.reading()
         };
         let others = || knows.live().rfind(|at| left(at));
-        let reading = Some(reading).filter(left).or_else(others);
-        let reading = reading.unwrap_or(knows.reading());
+        let reading = Some(reading)
+            .filter(left)
+            .or_else(others)
+            .unwrap_or(knows.reading());
         let responses = |node: &usize| {
             let theirs = world.knows[*node];
             let rejects_before = if self.has(Defect::OldReadsUntilRetired) {
@@ -350,10 +353,12 @@ impl Bounds {
             };
             reading >= rejects_before && reading <= usize::from(theirs.newest)
         };
-        let response = each(self.layouts[reading] & !world.gone).filter(responses);
-        let response = response.fold(0, |nodes, node| nodes | 1 << node);
-        let ways = self.needed(dead, self.layouts[reading]).into_iter();
-        ways.map(|(whose, needed)| (response & whose, needed))
+        let response = each(self.layouts[reading] & !world.gone)
+            .filter(responses)
+            .fold(0, |nodes, node| nodes | 1 << node);
+        self.needed(dead, self.layouts[reading])
+            .into_iter()
+            .map(|(whose, needed)| (response & whose, needed))
             .collect()
     }
 
@@ -438,8 +443,8 @@ impl Model for Bounds {
             }
         }
         for (at, write) in world.writes.iter().enumerate() {
-            let replicas = usize::from(write.current)..=usize::from(write.newest);
-            let replicas = replicas.fold(0, |all, at| all | self.layouts[at]);
+            let versions = usize::from(write.current)..=usize::from(write.newest);
+            let replicas = versions.fold(0, |all, version| all | self.layouts[version]);
             for node in each(replicas & !write.acks & !world.gone) {
                 let knows = world.knows[node];
                 let is_replica = has(self.members(knows), node);
@@ -468,9 +473,10 @@ impl Model for Bounds {
             Step::Lose => {
                 world.gone = self.gone;
                 let is_left = |holders: &Nodes| *holders & !self.gone != 0;
-                let writes = std::mem::take(&mut world.writes).into_iter();
-                let left = writes.zip(std::mem::take(&mut world.holders));
-                let left = left.filter(|(_, holders)| is_left(holders));
+                let left = std::mem::take(&mut world.writes)
+                    .into_iter()
+                    .zip(std::mem::take(&mut world.holders))
+                    .filter(|(_, holders)| is_left(holders));
                 (world.writes, world.holders) = left.unzip();
             }
             Step::Begin { node } => {

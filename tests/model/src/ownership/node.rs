@@ -263,7 +263,8 @@ impl World {
             CheckedProperty::KnownCauses | CheckedProperty::Recovery => false,
         };
         for other in bounds.others(me) {
-            let (ours, rival) = (node.peers[other], &mut self.nodes[other]);
+            let ours = node.peers[other];
+            let rival = &mut self.nodes[other];
             let conflicts = rival.has_running || ours.has_missed_write;
             let has_cause = ours.link == Link::Down
                 || ours.asked == Some(RequestState::Overdue)

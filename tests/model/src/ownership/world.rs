@@ -88,7 +88,8 @@ impl Bounds {
             let mut add = |is_enabled: bool, step| steps.extend(is_enabled.then_some(step));
             add(node.has_running, Step::EndWrites(me));
             for other in self.others(me) {
-                let (ours, theirs) = (&node.peers[other], &world.nodes[other].peers[me]);
+                let ours = &node.peers[other];
+                let theirs = &world.nodes[other].peers[me];
                 add(theirs.in_flight.request, Step::GetRequest(me, other));
                 let step = Step::GetStaleRequest(me, other);
                 add(theirs.in_flight.stale_request, step);
@@ -351,7 +352,8 @@ impl Bounds {
 
     /// Whether fair steps alone lead to a state in which no write waits.
     fn can_settle(&self, world: &World) -> bool {
-        let (mut world, mut steps) = (world.clone(), Vec::new());
+        let mut world = world.clone();
+        let mut steps = Vec::new();
         for _ in 0..SETTLING_STEPS_MAX {
             if world.nodes.iter().all(|node| !node.has_waiting) {
                 return true;

@@ -171,7 +171,7 @@ fn both(one: &OrderedOp<'_>, other: &OrderedOp<'_>) -> String {
 
 /// Finds two writes with the same position, or siblings.
 fn fork(points: &[OrderedOp<'_>]) -> Option<String> {
-    let writes = Vec::from_iter(points.iter().filter(|point| point.is_write()));
+    let writes: Vec<_> = points.iter().filter(|point| point.is_write()).collect();
     let mut pairs = writes.windows(2);
     let twins = pairs.find(|pair| pair[0].position == pair[1].position);
     twins.map(|pair| both(pair[0], pair[1])).or_else(|| {
@@ -184,7 +184,7 @@ fn fork(points: &[OrderedOp<'_>]) -> Option<String> {
 /// Finds an operation that began after the end of one that follows it in the chain.
 fn stale(points: &[OrderedOp<'_>]) -> Option<String> {
     // Each write precedes the reads of its position.
-    let mut chain = Vec::from_iter(points);
+    let mut chain: Vec<_> = points.iter().collect();
     chain.sort_by_key(|point| (point.position, !point.is_write()));
     let mut latest: Option<&OrderedOp<'_>> = None;
     let is_equal = |one: &&OrderedOp<'_>, other: &&OrderedOp<'_>| {
@@ -209,10 +209,14 @@ fn stale(points: &[OrderedOp<'_>]) -> Option<String> {
 /// Finds a number that the acknowledged and the pending increments cannot have reached.
 fn invented_number(events: &[Event], points: &[OrderedOp<'_>]) -> Option<String> {
     let is_pending = |event: &&Event| event.op != Op::Get && event.is_unknown();
-    let mut pending = Vec::from_iter(events.iter().filter(is_pending).map(|event| event.start));
+    let mut pending: Vec<_> = events
+        .iter()
+        .filter(is_pending)
+        .map(|event| event.start)
+        .collect();
     pending.sort_unstable();
     let writes = points.iter().filter(|point| point.is_write());
-    let acknowledged = Vec::from_iter(writes.map(|point| point.position));
+    let acknowledged: Vec<_> = writes.map(|point| point.position).collect();
     let invented = points.iter().find(|point| {
         let acknowledged = acknowledged.partition_point(|position| *position <= point.position);
         let pending = pending.partition_point(|start| *start <= point.end);
@@ -224,7 +228,8 @@ fn invented_number(events: &[Event], points: &[OrderedOp<'_>]) -> Option<String>
 /// Finds a value, or a failed condition, that no acknowledged or pending write explains.
 fn invented_value(events: &[Event]) -> Option<String> {
     // For each value, the earliest time at which it can have been written, and replaced.
-    let (mut written, mut replaced) = (BTreeMap::new(), BTreeMap::new());
+    let mut written = BTreeMap::new();
+    let mut replaced = BTreeMap::new();
     for event in events {
         if let (Op::Swap { from, to }, Outcome::Ok(_) | Outcome::Unknown(_)) =
             (event.op, &event.outcome)

@@ -86,10 +86,11 @@ impl<'a> Client<'a> {
     ) -> Vec<T> {
         thread::scope(|scope| {
             let spawn = |index| {
-                let (mut client, work) = (self.fork(), &work);
+                let mut client = self.fork();
+                let work = &work;
                 scope.spawn(move || work(index, &mut client))
             };
-            let threads = Vec::from_iter((0..count).map(spawn));
+            let threads: Vec<_> = (0..count).map(spawn).collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().unwrap())
@@ -137,7 +138,8 @@ impl<'a> Client<'a> {
         if self.rng.random_bool(0.3) {
             self.reroute();
         }
-        let (start, put) = (Time::now(), self.agent.put(self.url(key)));
+        let start = Time::now();
+        let put = self.agent.put(self.url(key));
         let (from, put) = match (&values[..], etag) {
             ([], _) => (0, put.header("If-None-Match", "*")),
             ([value], Some(etag)) => (*value, put.header("If-Match", etag)),
@@ -145,10 +147,11 @@ impl<'a> Client<'a> {
             _ => return,
         };
         let to = next(from);
-        let (op, response) = (Op::Swap { from, to }, put.send(padded(to)));
+        let op = Op::Swap { from, to };
+        let response = put.send(padded(to));
         let token = header(&response, "quorate-fencing-token");
         let outcome = match outcome_of_http(op, response) {
-            Outcome::Ok(_) => Outcome::Ok(Vec::from_iter(token.as_deref().map(number))),
+            Outcome::Ok(_) => Outcome::Ok(token.as_deref().map(number).into_iter().collect()),
             other => other,
         };
         let event = self.event(op, outcome, Protocol::Http, start);
@@ -183,7 +186,8 @@ impl<'a> Client<'a> {
 
     /// Changes the properties of a bucket. No rule depends on the outcome.
     pub(super) fn change_bucket(&self, bucket: &str, properties: &Json) {
-        let (start, url) = (Time::now(), self.api(&format!("buckets/{bucket}")));
+        let start = Time::now();
+        let url = self.api(&format!("buckets/{bucket}"));
         let request = self.agent.put(url).content_type("application/json");
         let status = request
             .send(properties.to_string())
@@ -196,7 +200,8 @@ impl<'a> Client<'a> {
 
     /// Measures how long a listing of a bucket takes now.
     pub(super) fn time_listing(&self, bucket: &str) -> Duration {
-        let (start, url) = (Instant::now(), self.api(&format!("buckets/{bucket}/keys")));
+        let start = Instant::now();
+        let url = self.api(&format!("buckets/{bucket}/keys"));
         let _ = self.agent.get(url).call();
         start.elapsed()
     }
@@ -227,7 +232,8 @@ impl<'a> Client<'a> {
     }
 
     fn over_http(&self, key: &Key, op: Op) -> Outcome {
-        let (agent, url) = (&self.agent, &self.url(key));
+        let agent = &self.agent;
+        let url = &self.url(key);
         let post = |url: &str, body: Json| {
             agent
                 .post(url)
@@ -277,7 +283,8 @@ impl<'a> Client<'a> {
     }
 
     fn over_rust(&self, key: &Key, op: Op) -> Outcome {
-        let (bucket, name) = (self.endpoints.rust.bucket(&key.bucket), &key.name);
+        let bucket = self.endpoints.rust.bucket(&key.bucket);
+        let name = &key.name;
         let request = async {
             match op {
                 Op::Get => {
@@ -363,7 +370,7 @@ impl<'a> Client<'a> {
         };
         let mut reply = String::new();
         for command in format!("{select}{commands}").split(';') {
-            reply = match connection.try_call(&Vec::from_iter(command.split('|'))) {
+            reply = match connection.try_call(&command.split('|').collect::<Vec<_>>()) {
                 Ok(reply) if reply.contains("outcome unknown") => return Outcome::Unknown(reply),
                 Ok(reply) if reply.split(' ').any(is_error_code) => {
                     return Outcome::Rejected(reply);

@@ -174,7 +174,8 @@ impl FaultInjector {
         history: &'a History,
     ) -> Client<'a> {
         let mut client = Client::new(endpoints, history, ChaCha8Rng::from_rng(&mut self.rng));
-        let (round, ended) = (Round::new(number), AtomicBool::new(false));
+        let round = Round::new(number);
+        let ended = AtomicBool::new(false);
         thread::scope(|scope| {
             let _stop = StopOnDrop(&ended);
             round.start(scope, &CHAINS, &mut client, &ended);
@@ -192,7 +193,8 @@ impl FaultInjector {
                 self.next.shuffle(&mut self.rng);
             }
             thread::sleep(Duration::from_millis(self.rng.random_range(200..1_500)));
-            let (start, fault) = (Time::now(), self.next.pop().expect("it was filled"));
+            let start = Time::now();
+            let fault = self.next.pop().expect("it was filled");
             let one = match fault {
                 Fault::LoseDisk => self.rng.random_range(1..=LOSERS),
                 _ => self.rng.random_range(1..=self.nodes),
@@ -293,7 +295,8 @@ impl FaultInjector {
     /// Begins a layout change. It repeats the commands, because they may fail on a busy machine.
     fn change_layout(&self, alters: bool) {
         self.await_recovery();
-        let (cluster, n) = (&self.cluster, self.n.to_string());
+        let cluster = &self.cluster;
+        let n = self.n.to_string();
         let mut before = None;
         let has_begun = wait_until(BOUND, || {
             let Some((version, _)) = stage(cluster) else {

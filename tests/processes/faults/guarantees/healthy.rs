@@ -67,7 +67,8 @@ impl Load {
 
     /// Runs the clients before, during and after `work`.
     pub(crate) fn during(&self, work: impl FnOnce()) {
-        let (mut first, ended) = (self.client(), AtomicBool::new(false));
+        let mut first = self.client();
+        let ended = AtomicBool::new(false);
         thread::scope(|scope| {
             let _stop = StopOnDrop(&ended);
             for mut client in (0..CLIENTS).map(|_| first.fork()) {
@@ -85,11 +86,14 @@ impl Load {
             self.await_requests();
         });
         let events = self.history.keys().into_iter().flat_map(|key| {
-            let events = self.history.events(&key).into_iter();
-            let failed = events.filter(|event| event.is_rejected() || event.is_unknown());
+            let failed = self
+                .history
+                .events(&key)
+                .into_iter()
+                .filter(|event| event.is_rejected() || event.is_unknown());
             failed.map(move |event| format!("{}/{}: {event}", key.bucket, key.name))
         });
-        let failed = Vec::from_iter(events);
+        let failed: Vec<_> = events.collect();
         assert!(failed.is_empty(), "requests have failed: {failed:#?}");
     }
 
@@ -103,14 +107,18 @@ impl Load {
     /// The number of keys that have a value.
     pub(crate) fn keys(&self) -> u64 {
         let is_write = |event: &Event| event.op != Op::Get && event.is_ok();
-        let keys = self.history.keys().into_iter();
-        let written = keys.filter(|key| self.history.events(key).iter().any(is_write));
+        let written = self
+            .history
+            .keys()
+            .into_iter()
+            .filter(|key| self.history.events(key).iter().any(is_write));
         written.count() as u64
     }
 
     /// Checks that every acknowledged write is there, and that each condition had one winner.
     pub(crate) fn check(&self) {
-        let (mut client, mut keys) = (self.client(), self.history.keys());
+        let mut client = self.client();
+        let mut keys = self.history.keys();
         for key in &keys {
             if key.workload == Workload::Linearizable {
                 check_lock(&mut client, key);
@@ -175,11 +183,13 @@ fn step(client: &mut Client<'_>, number: u32) {
 /// Checks that one client has acquired a lock, and that all primaries show this owner.
 fn check_lock(client: &mut Client<'_>, key: &Key) {
     let events = client.history.events(key);
-    let winners = events.iter().filter_map(|event| match event.op {
-        Op::Acquire(owner) if event.is_ok() => Some(owner),
-        _ => None,
-    });
-    let winners = Vec::from_iter(winners);
+    let winners: Vec<_> = events
+        .iter()
+        .filter_map(|event| match event.op {
+            Op::Acquire(owner) if event.is_ok() => Some(owner),
+            _ => None,
+        })
+        .collect();
     assert_eq!(winners.len(), 1, "{key:?}: {events:#?}");
     let at_rest = client.read_at_rest(key).outcome;
     assert_eq!(at_rest, Outcome::Ok(winners), "{key:?}: {events:#?}");

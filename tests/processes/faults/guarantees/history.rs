@@ -190,8 +190,11 @@ impl Time {
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (all, ms) = (self.0.as_secs(), self.0.subsec_millis());
-        let (hours, minutes, seconds) = (all / 3_600 % 24, all / 60 % 60, all % 60);
+        let all = self.0.as_secs();
+        let ms = self.0.subsec_millis();
+        let hours = all / 3_600 % 24;
+        let minutes = all / 60 % 60;
+        let seconds = all % 60;
         write!(f, "{hours:02}:{minutes:02}:{seconds:02}.{ms:03}")
     }
 }

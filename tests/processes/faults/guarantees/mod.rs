@@ -139,7 +139,11 @@ fn check_at_rest(client: &mut Client<'_>, mut keys: Vec<Key>, rules: Rules, repo
     keys.retain(rules::apply_to);
     let mut violations = read_and_check(client, &keys, rules);
     wait_until(GRACE, || {
-        violations = read_and_check(client, &Vec::from_iter(violations.keys().cloned()), rules);
+        violations = read_and_check(
+            client,
+            &violations.keys().cloned().collect::<Vec<_>>(),
+            rules,
+        );
         violations.is_empty()
     });
     for (key, (found, events)) in violations {
@@ -155,14 +159,18 @@ fn read_and_check(
     keys: &[Key],
     rules: Rules,
 ) -> BTreeMap<Key, (Vec<rules::Violation>, Vec<Event>)> {
-    let parts = client.in_parallel(READERS, |reader, client| {
+    let parts: Vec<Vec<_>> = client.in_parallel(READERS, |reader, client| {
         let check = |key: &Key| {
             let mut events = client.history.events(key);
             events.push(client.read_at_rest(key));
             let found = rules(key, &events);
             (!found.is_empty()).then(|| (key.clone(), (found, events)))
         };
-        Vec::from_iter(keys.iter().skip(reader).step_by(READERS).filter_map(check))
+        keys.iter()
+            .skip(reader)
+            .step_by(READERS)
+            .filter_map(check)
+            .collect()
     });
     parts.into_iter().flatten().collect()
 }

@@ -113,13 +113,15 @@ fn the_guarantees_hold_in_two_regions() {
     for number in 1.. {
         let history = History::default();
         let mut client = Client::new(&endpoints, &history, ChaCha8Rng::from_rng(&mut rng));
-        let (round, ended) = (Round::new(number), AtomicBool::new(false));
-        let origins = Vec::from_iter((1..=NODES).map(|node| cluster.origin(node)));
+        let round = Round::new(number);
+        let ended = AtomicBool::new(false);
+        let origins: Vec<_> = (1..=NODES).map(|node| cluster.origin(node)).collect();
         let (contests, stalls): (Vec<KeyHistory>, Vec<Time>) = thread::scope(|scope| {
             let stop = StopOnDrop(&ended);
-            let (mut rival, ended) = (client.fork(), &ended);
+            let mut rival = client.fork();
+            let ended = &ended;
             let watch = |origin| scope.spawn(move || first_stall(origin, ended));
-            let watchers = Vec::from_iter(origins.iter().map(String::as_str).map(watch));
+            let watchers: Vec<_> = origins.iter().map(String::as_str).map(watch).collect();
             round.start(scope, &during_pauses(clients), &mut client, ended);
             let contests = scope.spawn(move || {
                 let indexes = (number as usize..).take_while(|_| !ended.load(Ordering::Relaxed));
@@ -209,7 +211,8 @@ fn short_pause(cluster: &mut Cluster, client: &mut Client<'_>, keys: &[Key]) {
 
 /// Gets a new key at an endpoint. The outcome has the number of the coordinator.
 fn query_coordinator(client: &mut Client<'_>, endpoint: Option<usize>) -> (Key, Event) {
-    let (is_strict, name) = (client.rng.random(), client.rng.random::<u64>().to_string());
+    let is_strict = client.rng.random();
+    let name = client.rng.random::<u64>().to_string();
     let key = Key::new(Workload::Coordinator, Kind::MultiValue, is_strict, &name);
     client.route_to(endpoint);
     let event = client.run(&key, Op::Explain);
@@ -253,7 +256,8 @@ fn check_coordinators(history: &History, is_healthy: impl Fn(&Event) -> bool, re
 
 /// Sends heartbeats to a node until `ended` is set. Returns the start of its first stall.
 fn first_stall(origin: &str, ended: &AtomicBool) -> Option<Time> {
-    let (agent, mut responded) = (http(), Time::now());
+    let agent = http();
+    let mut responded = Time::now();
     while !ended.load(Ordering::Relaxed) {
         thread::sleep(HEARTBEAT_INTERVAL);
         let sent = Instant::now();

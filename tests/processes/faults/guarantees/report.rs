@@ -71,7 +71,9 @@ impl Report {
             let mut lines = history.notes();
             lines.extend(events.iter().map(Event::to_string));
             lines.sort();
-            let (bucket, name, lines) = (&key.bucket, &key.name, lines.join("\n    "));
+            let bucket = &key.bucket;
+            let name = &key.name;
+            let lines = lines.join("\n    ");
             let example = format!("VIOLATION {kind}\n  {bucket} {name}: {witness}\n    {lines}");
             eprintln!("{example}");
             self.examples.push(example);
@@ -106,7 +108,8 @@ impl Report {
                 lines.push(format!("{event} [{} {}]", key.bucket, key.name));
             }
         }
-        let (seconds, events) = (self.began.elapsed().as_secs(), lines.len());
+        let seconds = self.began.elapsed().as_secs();
+        let events = lines.len();
         let violations: usize = self.violations.values().map(|(_, count)| count).sum();
         eprintln!("round {number}, {seconds} s: {events} events, {violations} violations so far");
         if !self.examples.is_empty() {
@@ -130,7 +133,8 @@ impl Report {
         for ((workload, protocol), counts) in &self.outcomes {
             eprintln!("{workload:?} over {protocol:?}: {counts:?}");
         }
-        let (healthy, all) = (self.healthy_histories, self.histories);
+        let healthy = self.healthy_histories;
+        let all = self.histories;
         if all > 0 {
             eprintln!("{healthy} of {all} histories were healthy, and checked for linearizability");
         }

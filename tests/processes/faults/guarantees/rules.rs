@@ -64,7 +64,10 @@ pub(super) fn check(key: &Key, events: &[Event]) -> Vec<Violation> {
                 Op::Add(element) => Some(element),
                 _ => None,
             });
-            for element in BTreeSet::from_iter(added.chain(at_rest.iter().copied())) {
+            for element in added
+                .chain(at_rest.iter().copied())
+                .collect::<BTreeSet<_>>()
+            {
                 let rule = set(key, events, element, at_rest.contains(&element));
                 report(rule, &format!("element {element}"));
             }
@@ -127,7 +130,8 @@ fn single_writer(key: &Key, before: &[Event], read: &Event) -> Option<&'static s
 
 /// Checks one element of a set. Its operations are sequential.
 fn set(key: &Key, events: &[Event], element: i64, is_present: bool) -> Option<&'static str> {
-    let (add, remove) = (Op::Add(element), Op::Remove(element));
+    let add = Op::Add(element);
+    let remove = Op::Remove(element);
     let writes = || {
         events
             .iter()
@@ -202,7 +206,7 @@ fn the_rules_report_violations_and_allow_late_writes() {
             sequential(&[ops, &[(Op::ReadAtRest, Outcome::Ok(at_rest.to_vec()))]].concat());
         let found = check(&Key::new(workload, Kind::Redis, true, ""), &events);
         assert_eq!(
-            Vec::from_iter(found.iter().map(|one| one.rule)),
+            found.iter().map(|one| one.rule).collect::<Vec<_>>(),
             rules,
             "{ops:?}"
         );

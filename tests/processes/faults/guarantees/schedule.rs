@@ -126,7 +126,8 @@ impl<'a> Schedule<'a> {
                 self.faults.shuffle(&mut self.rng);
             }
             thread::sleep(Duration::from_millis(self.rng.random_range(100..600)));
-            let (start, fault) = (Time::now(), self.faults.pop().expect("it was filled"));
+            let start = Time::now();
+            let fault = self.faults.pop().expect("it was filled");
             let target = self.inject(fault, primaries);
             self.nemesis.heal();
             history.note(start, &format!("{fault:?} {target}"));
@@ -142,7 +143,8 @@ impl<'a> Schedule<'a> {
 
     /// Injects a fault, and waits until it shall end. Returns a description of its target.
     fn inject(&mut self, fault: Fault, primaries: &[u16]) -> String {
-        let (rng, network) = (&mut self.rng, self.network);
+        let rng = &mut self.rng;
+        let network = self.network;
         let node = rng.random_range(1..=NODES);
         let timeout = if rng.random_bool(0.3) {
             IDLE_TIMEOUT

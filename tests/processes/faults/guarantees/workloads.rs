@@ -110,7 +110,7 @@ pub(super) fn create_bucket(endpoints: &Endpoints, bucket: &str, properties: &Js
         response?.body_mut().read_to_string().ok()
     };
     let is_known = || {
-        let all = Vec::from_iter(endpoints.http.iter().map(read));
+        let all: Vec<_> = endpoints.http.iter().map(read).collect();
         all.iter().all(|one| one.is_some() && *one == all[0])
     };
     assert!(wait_until(BOUND, is_known), "nodes disagree about {bucket}");
@@ -166,7 +166,10 @@ impl Round {
                 primaries = primaries_with_value(&client.url(&key));
                 !is_written || primaries.is_some()
             });
-            Some(((key, write), primaries.filter(|_| is_written)?))
+            if !is_written {
+                return None;
+            }
+            Some(((key, write), primaries?))
         });
         let (replicated, primaries): (_, Vec<_>) = written.into_iter().flatten().unzip();
         let buckets = client.in_parallel(CHANGING_BUCKETS, |index, client| {
@@ -221,7 +224,8 @@ impl Round {
         kinds: &[Kind],
         per_key: u32,
     ) -> (Key, u32) {
-        let (kind, is_strict) = (*kinds.choose(&mut client.rng).unwrap(), client.rng.random());
+        let kind = *kinds.choose(&mut client.rng).unwrap();
+        let is_strict = client.rng.random();
         let mut sequences = self.sequences.lock().unwrap();
         let next = sequences.entry((workload, kind, is_strict)).or_default();
         *next += 1;
@@ -267,7 +271,8 @@ impl Round {
             &[Kind::Set, Kind::Redis],
             WRITES_PER_KEY,
         );
-        let (add, remove) = (Op::Add(element.into()), Op::Remove(element.into()));
+        let add = Op::Add(element.into());
+        let remove = Op::Remove(element.into());
         for op in &[add, remove, add][..client.rng.random_range(1..=3)] {
             client.run(&key, *op);
         }

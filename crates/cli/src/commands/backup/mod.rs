@@ -15,7 +15,7 @@ use quorate_backup::{
     BackupCatalog, CorruptFile, CreateOptions, CreateSummary, Error, Key, Manifest, Progress,
     PruneOptions, Repository, RetentionPolicy, directory_of,
 };
-use quorate_protocol::{span_text, timestamp_text};
+use quorate_protocol::{format_seconds, format_timestamp};
 use serde_json::json;
 
 use self::restore::RestoreArgs;
@@ -26,11 +26,11 @@ use crate::output::{self, Format, human_bytes, remark};
 use crate::progress::RunProgress;
 use crate::runtime;
 
-/// The name of the key's file, if the user gives none.
+/// The default file name of the encryption key.
 const KEY_NAME: &str = "backup.key";
 
-/// How often the progress is shown.
-const SHOW_EVERY: Duration = Duration::from_millis(100);
+/// The interval between progress updates.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Create and restore backups
 ///
@@ -127,9 +127,9 @@ struct PruneArgs {
     key: KeyArgs,
 }
 
-fn failure(error: Error) -> Failure {
+fn backup_failure(error: Error) -> Failure {
     match error {
-        Error::NotFound(what) => Failure::NotFound(what),
+        Error::NotFound(message) => Failure::NotFound(message),
         error => Failure::new(error),
     }
 }
@@ -138,7 +138,8 @@ impl KeyArgs {
     fn path(&self) -> Result<PathBuf, Failure> {
         match &self.key {
             Some(path) => Ok(path.clone()),
-            // The directory of `quorate dev` is deleted at its end.
+            // `quorate dev` deletes its directory on exit, so keep the key in the working
+            // directory.
             None if self.cluster.config.is_none() => Ok(KEY_NAME.into()),
             None => {
                 let config = self.cluster.file()?;
@@ -147,59 +148,63 @@ impl KeyArgs {
         }
     }
 
-    /// Opens the place of existing backups.
-    fn open(&self, place: &str) -> Result<Repository, Failure> {
-        let key = Key::load(&self.path()?).map_err(failure)?;
-        let repository = Repository::open(place, key).map_err(failure)?;
-        act_as_owner(place)?;
+    /// Opens a backup repository with an existing key.
+    fn open(&self, location: &str) -> Result<Repository, Failure> {
+        let key = Key::load(&self.path()?).map_err(backup_failure)?;
+        let repository = Repository::open(location, key).map_err(backup_failure)?;
+        drop_privileges_to_owner(location)?;
         Ok(repository)
     }
 
-    /// Opens a place for a new backup. The first backup creates the key.
-    async fn open_or_begin(&self, place: &str) -> Result<Repository, Failure> {
+    /// Opens the repository for a new backup, generating the key if this is the first backup.
+    async fn open_or_create(&self, location: &str) -> Result<Repository, Failure> {
         let path = self.path()?;
         if path.exists() {
-            return self.open(place);
+            return self.open(location);
         }
         let key = Key::generate();
-        let repository = Repository::open(place, key.clone()).map_err(failure)?;
-        if let Some(others) = repository.others().await.map_err(failure)? {
+        let repository = Repository::open(location, key.clone()).map_err(backup_failure)?;
+        if let Some(others) = repository.others().await.map_err(backup_failure)? {
             return Err(Failure::new(format!(
-                "backup key {} not found, but {place} is not empty: {others}; pass the existing \
+                "backup key {} not found, but {location} is not empty: {others}; pass the existing \
                  key with --key, or use another location",
                 path.display()
             )));
         }
-        key.save(&path).map_err(failure)?;
+        key.save(&path).map_err(backup_failure)?;
         remark(&format!(
             "created backup key {}; keep a copy elsewhere, as backups cannot be restored \
              without it",
             path.display()
         ));
-        act_as_owner(place)?;
+        drop_privileges_to_owner(location)?;
         Ok(repository)
     }
 }
 
-/// If root uses a directory of another user, this process permanently takes that user's rights.
+/// When running as root on another user's directory, permanently drops privileges to that user.
 ///
-/// The user can put symbolic links there. Root would follow them, and delete files elsewhere. And
-/// the nodes, which often run as this user, need access to the new files.
-fn act_as_owner(place: &str) -> Result<(), Failure> {
-    let Some(directory) = directory_of(place).filter(|_| geteuid().is_root()) else {
+/// The owner could plant symbolic links that make root delete files elsewhere. In addition, the
+/// nodes often run as this user and need access to the new files.
+fn drop_privileges_to_owner(location: &str) -> Result<(), Failure> {
+    let Some(directory) = directory_of(location) else {
         return Ok(());
     };
-    let failed = |error: std::io::Error| {
+    if !geteuid().is_root() {
+        return Ok(());
+    }
+    let to_failure = |error: std::io::Error| {
         Failure::new(format!(
-            "failed to switch to the owner of {place}: {error}; run the command as that user"
+            "failed to switch to the owner of {location}: {error}; run the command as that user"
         ))
     };
-    let owner = directory.metadata().map_err(failed)?;
-    let (user, group) = (Uid::from_raw(owner.uid()), Gid::from_raw(owner.gid()));
+    let owner = directory.metadata().map_err(to_failure)?;
+    let user = Uid::from_raw(owner.uid());
+    let group = Gid::from_raw(owner.gid());
     if user.is_root() {
         return Ok(());
     }
-    switch_user(user, group).map_err(failed)
+    switch_user(user, group).map_err(to_failure)
 }
 
 #[cfg(target_os = "linux")]
@@ -215,49 +220,49 @@ fn switch_user(_user: Uid, _group: Gid) -> std::io::Result<()> {
     Err(std::io::Error::other("switching users requires Linux"))
 }
 
-/// Runs an operation, and shows its progress and remarks. Ctrl-C interrupts it.
-async fn watch<T>(
+/// Runs an operation while displaying its progress and messages. Ctrl-C interrupts it.
+async fn run_with_progress<T>(
     noun: &'static str,
     progress: &Progress,
-    how_to_continue: &str,
+    resume_hint: &str,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Failure> {
     let mut work = pin!(work);
     let mut stopped = pin!(runtime::stop_signal()?);
-    let mut shown = RunProgress::start(noun, None, None);
+    let mut display = RunProgress::start(noun, None, None);
     let result = loop {
         tokio::select! {
-            result = &mut work => break result.map_err(failure),
+            result = &mut work => break result.map_err(backup_failure),
             signal = &mut stopped => {
-                break Err(Failure::new(format!("interrupted by {signal}; {how_to_continue}")));
+                break Err(Failure::new(format!("interrupted by {signal}; {resume_hint}")));
             }
-            () = tokio::time::sleep(SHOW_EVERY) => {
-                print_remarks(progress, &shown);
-                shown.show(progress.keys(), progress.bytes(), progress.keys_expected());
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {
+                print_remarks(progress, &display);
+                display.show(progress.keys(), progress.bytes(), progress.keys_expected());
             }
-            () = shown.due() => shown.print_line(),
+            () = display.tick() => display.print_line(),
         }
     };
-    print_remarks(progress, &shown);
-    shown.finish();
+    print_remarks(progress, &display);
+    display.finish();
     result
 }
 
-fn print_remarks(progress: &Progress, shown: &RunProgress) {
+fn print_remarks(progress: &Progress, display: &RunProgress) {
     for text in progress.take_remarks() {
-        shown.above(|| remark(&text));
+        display.suspend(|| remark(&text));
     }
 }
 
-/// Such as `1 key` and `2 keys`.
-fn count(number: u64, noun: &str) -> String {
+/// Formats a count with its noun, such as `1 key` or `2 keys`.
+fn pluralize(number: u64, noun: &str) -> String {
     match number {
         1 => format!("1 {noun}"),
         _ => format!("{number} {noun}s"),
     }
 }
 
-fn limit(bytes_per_second: u64) -> Option<u64> {
+fn rate_limit(bytes_per_second: u64) -> Option<u64> {
     Some(bytes_per_second).filter(|rate| *rate > 0)
 }
 
@@ -275,12 +280,12 @@ impl BackupArgs {
 
 impl CreateArgs {
     fn run(self, format: Format) -> Result<(), Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let created = runtime::block_on(async {
             let client = self.key.cluster.connect().await?;
-            let repository = self.key.open_or_begin(&self.to).await?;
+            let repository = self.key.open_or_create(&self.to).await?;
             let options = CreateOptions {
-                bytes_per_second: limit(self.bytes_per_second),
+                bytes_per_second: rate_limit(self.bytes_per_second),
                 full: self.full,
                 ..CreateOptions::default()
             };
@@ -291,7 +296,7 @@ impl CreateArgs {
                 options,
                 &progress,
             ));
-            watch(
+            run_with_progress(
                 "keys",
                 &progress,
                 "rerun the command to resume the backup",
@@ -326,14 +331,14 @@ impl CreateArgs {
         } else {
             ""
         };
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match format {
-            Format::Json => output::json(&describe(&manifest))?,
+            Format::Json => output::json(&manifest_to_json(&manifest))?,
             Format::Table => output::line(&format!(
                 "{partial}backup of {}: {} in {}, {} uploaded in {seconds:.1} s",
-                timestamp_text(manifest.started_ms),
-                count(manifest.keys(), "key"),
-                count(manifest.clients_buckets().count() as u64, "bucket"),
+                format_timestamp(manifest.started_ms),
+                pluralize(manifest.keys(), "key"),
+                pluralize(manifest.clients_buckets().count() as u64, "bucket"),
                 human_bytes(manifest.uploaded),
             ))?,
         }
@@ -341,8 +346,8 @@ impl CreateArgs {
     }
 }
 
-/// Whether a backup is complete, or which buckets it lacks.
-fn state(backup: &Manifest) -> String {
+/// Describes a backup as complete or partial, including which buckets are missing.
+fn completeness_text(backup: &Manifest) -> String {
     const NAMED_MAX: usize = 3;
     match backup.missing.len() {
         0 => "complete".to_owned(),
@@ -351,11 +356,12 @@ fn state(backup: &Manifest) -> String {
     }
 }
 
-fn describe(manifest: &Manifest) -> serde_json::Value {
-    let buckets = manifest.clients_buckets();
-    let buckets = buckets.map(|bucket| json!({ "name": bucket.name, "keys": bucket.keys }));
+fn manifest_to_json(manifest: &Manifest) -> serde_json::Value {
+    let buckets = manifest
+        .clients_buckets()
+        .map(|bucket| json!({ "name": bucket.name, "keys": bucket.keys }));
     json!({
-        "time": timestamp_text(manifest.started_ms),
+        "time": format_timestamp(manifest.started_ms),
         "seconds": (manifest.finished_ms - manifest.started_ms) as f64 / 1e3,
         "cluster": manifest.cluster,
         "keys": manifest.keys(),
@@ -368,61 +374,67 @@ fn describe(manifest: &Manifest) -> serde_json::Value {
     })
 }
 
-/// Reads all manifests, and names the damaged ones. If there are none, says what is there instead.
-async fn load(repository: &Repository, place: &str) -> Result<BackupCatalog, Failure> {
-    let backups = BackupCatalog::load(repository).await.map_err(failure)?;
+/// Reads all manifests and reports the damaged ones. Fails if there are no backups for this key but
+/// the location holds other data.
+async fn load(repository: &Repository, location: &str) -> Result<BackupCatalog, Failure> {
+    let backups = BackupCatalog::load(repository)
+        .await
+        .map_err(backup_failure)?;
     for path in &backups.damaged {
         remark(&format!(
             "invalid backup {path}: corrupt or unrecognized file"
         ));
     }
     if backups.all.is_empty()
-        && let Some(others) = repository.others().await.map_err(failure)?
+        && let Some(others) = repository.others().await.map_err(backup_failure)?
     {
         return Err(Failure::NotFound(format!(
-            "no backup found at {place} for this key: {others}"
+            "no backup found at {location} for this key: {others}"
         )));
     }
     Ok(backups)
 }
 
-/// The latest backup that began at a time or earlier. If the place has backups of several clusters,
-/// `cluster` must say which one is meant. After the loss of a cluster, the new one may have made a
-/// backup of nothing already.
-fn choose(
+/// Selects the latest backup that started at or before `at`. If the location holds backups of
+/// several clusters, `cluster` must select one: after a cluster is lost, its replacement may
+/// already have written an empty backup.
+fn select_backup(
     backups: &BackupCatalog,
     cluster: Option<&str>,
     at: Option<u64>,
-    place: &str,
+    location: &str,
 ) -> Result<Manifest, Failure> {
     let mut latest = backups.latest(at);
     latest.retain(|backup| cluster.is_none_or(|c| backup.cluster.starts_with(c)));
     if latest.len() > 1 {
-        let clusters = latest.iter().map(|backup| {
-            let (id, keys) = (short(backup), backup.keys());
-            let time = timestamp_text(backup.started_ms);
-            format!("--cluster {id}: {keys} keys, {time}")
-        });
-        let clusters: Vec<String> = clusters.collect();
+        let clusters: Vec<String> = latest
+            .iter()
+            .map(|backup| {
+                let id = short_cluster_id(backup);
+                let keys = backup.keys();
+                let time = format_timestamp(backup.started_ms);
+                format!("--cluster {id}: {keys} keys, {time}")
+            })
+            .collect();
         return Err(Failure::new(format!(
-            "{place} contains backups of multiple clusters; select one:\n{}",
+            "{location} contains backups of multiple clusters; select one:\n{}",
             clusters.join("\n")
         )));
     }
     latest.pop().cloned().ok_or_else(|| {
         Failure::NotFound(match at {
-            None => format!("no matching backup found at {place}"),
+            None => format!("no matching backup found at {location}"),
             Some(at) => format!(
-                "no backup found at {place} that started at or before {}; see `quorate backup \
+                "no backup found at {location} that started at or before {}; see `quorate backup \
                  list`",
-                timestamp_text(at)
+                format_timestamp(at)
             ),
         })
     })
 }
 
-/// The abbreviated cluster id.
-fn short(manifest: &Manifest) -> &str {
+/// Returns the abbreviated cluster id.
+fn short_cluster_id(manifest: &Manifest) -> &str {
     manifest.cluster.get(..8).unwrap_or(&manifest.cluster)
 }
 
@@ -436,8 +448,8 @@ fn print_damage(damage: &[CorruptFile]) {
 }
 
 fn damage_as_json(damage: &[CorruptFile]) -> Vec<serde_json::Value> {
-    let damage = damage.iter();
     damage
+        .iter()
         .map(|d| json!({ "file": d.file, "buckets": d.buckets }))
         .collect()
 }
@@ -449,7 +461,7 @@ impl ListArgs {
             Ok(load(&repository, &self.from).await?.all)
         })?;
         if format == Format::Json {
-            let backups: Vec<_> = backups.iter().map(describe).collect();
+            let backups: Vec<_> = backups.iter().map(manifest_to_json).collect();
             return output::json(&json!({ "backups": backups }));
         }
         if backups.is_empty() {
@@ -462,14 +474,14 @@ impl ListArgs {
         let mut table = output::table(&headings);
         for backup in &backups {
             table.add_row([
-                short(backup).to_owned(),
-                timestamp_text(backup.started_ms),
-                span_text((backup.finished_ms - backup.started_ms) / 1_000),
+                short_cluster_id(backup).to_owned(),
+                format_timestamp(backup.started_ms),
+                format_seconds((backup.finished_ms - backup.started_ms) / 1_000),
                 backup.clients_buckets().count().to_string(),
                 backup.keys().to_string(),
                 human_bytes(backup.uploaded),
                 human_bytes(backup.bytes()),
-                state(backup),
+                completeness_text(backup),
             ]);
         }
         output::lines(&table.trim_fmt())
@@ -490,14 +502,14 @@ impl PruneArgs {
                 Error::UnsupportedVersion { .. } => {
                     Failure::new(format!("prune failed: {error}; nothing was deleted"))
                 }
-                error => failure(error),
+                error => backup_failure(error),
             })
         })?;
         if format == Format::Json {
             let times = pruned
                 .backups
                 .iter()
-                .map(|old| timestamp_text(old.started_ms));
+                .map(|old| format_timestamp(old.started_ms));
             return output::json(&json!({
                 "deleted": times.collect::<Vec<_>>(),
                 "kept": pruned.kept,
@@ -512,12 +524,13 @@ impl PruneArgs {
         }
         let would = if self.dry_run { "would be " } else { "" };
         for old in &pruned.backups {
-            let (cluster, time) = (short(old), timestamp_text(old.started_ms));
+            let cluster = short_cluster_id(old);
+            let time = format_timestamp(old.started_ms);
             output::line(&format!("{cluster}  {time}  {would}deleted"))?;
         }
         output::line(&format!(
             "{} {would}deleted, {} kept: {} {would}freed",
-            count(pruned.backups.len() as u64, "backup"),
+            pluralize(pruned.backups.len() as u64, "backup"),
             pruned.kept,
             human_bytes(pruned.bytes),
         ))

@@ -5,10 +5,13 @@ use std::time::Instant;
 
 use clap::Args;
 use quorate_backup::{Progress, RestoreOptions, bucket_flags};
-use quorate_protocol::{parse_timestamp, timestamp_text};
+use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
-use super::{KeyArgs, choose, count, damage_as_json, limit, load, print_damage, short, watch};
+use super::{
+    KeyArgs, damage_as_json, load, pluralize, print_damage, rate_limit, run_with_progress,
+    select_backup, short_cluster_id,
+};
 use crate::failure::Failure;
 use crate::output::{self, Format, remark};
 use crate::runtime;
@@ -65,7 +68,8 @@ pub(super) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    /// Returns the flags that resume this restore. They may also be appended to the same command.
+    /// Returns the flags that resume this restore. They can be appended to the original command
+    /// line.
     fn resume_flags(&self) -> String {
         let mut flags = Vec::new();
         for bucket in &self.buckets {
@@ -84,7 +88,7 @@ impl RestoreArgs {
 
     pub(super) fn run(mut self, format: Format) -> Result<(), Failure> {
         self.buckets.dedup();
-        let began = Instant::now();
+        let started = Instant::now();
         let mut buckets: BTreeMap<String, String> = BTreeMap::new();
         for bucket in &self.buckets {
             buckets.insert(bucket.clone(), bucket.clone());
@@ -101,19 +105,20 @@ impl RestoreArgs {
             buckets: Some(buckets).filter(|buckets| !buckets.is_empty()),
             continues: self.continues,
             credentials: self.credentials,
-            bytes_per_second: limit(self.bytes_per_second),
+            bytes_per_second: rate_limit(self.bytes_per_second),
         };
         let (backups, manifest, restored) = runtime::block_on(async {
             let client = self.key.cluster.connect().await?;
             let repository = self.key.open(&self.from)?;
             let backups = load(&repository, &self.from).await?;
-            let manifest = choose(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
-            let time = timestamp_text(manifest.started_ms);
+            let manifest =
+                select_backup(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
+            let time = format_timestamp(manifest.started_ms);
             remark(&format!("restoring backup from {time}"));
             let progress = Progress::default();
             let restore =
                 quorate_backup::restore(&client, &repository, &manifest, &options, &progress);
-            let restored = watch(
+            let restored = run_with_progress(
                 "keys",
                 &progress,
                 "the restore is incomplete",
@@ -121,7 +126,7 @@ impl RestoreArgs {
             )
             .await;
             if restored.is_err() && (progress.keys() > 0 || progress.keys_expected().is_some()) {
-                let cluster = short(&manifest);
+                let cluster = short_cluster_id(&manifest);
                 let flags = self.resume_flags();
                 remark(&format!(
                     "to resume, rerun with: --at {time} --cluster {cluster} {flags}"
@@ -131,20 +136,20 @@ impl RestoreArgs {
             Ok((backups, manifest, restored))
         })?;
         if let Some(ms) = restored.credentials_ms {
-            let time = timestamp_text(ms);
+            let time = format_timestamp(ms);
             remark(&format!(
                 "restored credentials from {time}: tokens and certificates revoked since then \
                  are valid again; review `quorate access list` and revoke them"
             ));
         }
         print_damage(&restored.damage);
-        for (bucket, why) in &restored.left_out {
-            remark(&format!("skipped bucket '{bucket}': {why}"));
+        for (bucket, reason) in &restored.left_out {
+            remark(&format!("skipped bucket '{bucket}': {reason}"));
         }
         let mut missing = Vec::new();
         for bucket in &restored.missing {
             let latest = backups.latest_with(&manifest.cluster, bucket);
-            let time = latest.map(|latest| timestamp_text(latest.started_ms));
+            let time = latest.map(|latest| format_timestamp(latest.started_ms));
             let hint = match &time {
                 Some(time) if bucket == quorate_protocol::CLUSTER_BUCKET => {
                     format!("credentials were last backed up at {time}")
@@ -163,16 +168,16 @@ impl RestoreArgs {
         for rejected in &restored.rejected {
             remark(&format!("not restored: {rejected}"));
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         match format {
             Format::Json => output::json(&json!({
-                "time": timestamp_text(manifest.started_ms),
+                "time": format_timestamp(manifest.started_ms),
                 "keys": restored.keys,
                 "present": restored.present,
                 "expired": restored.expired,
                 "lost": restored.lost,
                 "rejected": restored.rejected_count,
-                "skipped": Vec::from_iter(restored.left_out.keys()),
+                "skipped": restored.left_out.keys().collect::<Vec<_>>(),
                 "missing": missing,
                 "corruption": damage_as_json(&restored.damage),
                 "seconds": seconds,
@@ -180,7 +185,7 @@ impl RestoreArgs {
             Format::Table => output::line(&format!(
                 "{} restored in {seconds:.1} s, {} already present, {} expired, {} rejected, {} \
                  lost",
-                count(restored.keys, "key"),
+                pluralize(restored.keys, "key"),
                 restored.present,
                 restored.expired,
                 restored.rejected_count,

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use quorate_backup::{Manifest, Progress};
-use quorate_protocol::{parse_timestamp, timestamp_text};
+use quorate_protocol::{format_timestamp, parse_timestamp};
 use serde_json::json;
 
-use super::{KeyArgs, choose, damage_as_json, load, print_damage, short, state, watch};
+use super::{
+    KeyArgs, completeness_text, damage_as_json, load, print_damage, run_with_progress,
+    select_backup, short_cluster_id,
+};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::runtime;
@@ -41,20 +44,22 @@ impl VerifyArgs {
             let found = load(&repository, &self.from).await?;
             let cluster = self.of_cluster.as_deref();
             let backups = match self.at {
-                None => {
-                    let is_meant = |b: &Manifest| cluster.is_none_or(|c| b.cluster.starts_with(c));
-                    found.all.into_iter().filter(is_meant).collect()
-                }
-                Some(_) => vec![choose(&found, cluster, self.at, &self.from)?],
+                None => found
+                    .all
+                    .into_iter()
+                    .filter(|backup| cluster.is_none_or(|id| backup.cluster.starts_with(id)))
+                    .collect(),
+                Some(_) => vec![select_backup(&found, cluster, self.at, &self.from)?],
             };
             let damaged = found.damaged;
             if backups.is_empty() {
-                let what = format!("no matching backup found at {}", self.from);
-                return Err(Failure::NotFound(what));
+                let message = format!("no matching backup found at {}", self.from);
+                return Err(Failure::NotFound(message));
             }
             let progress = Progress::default();
             let verify = quorate_backup::verify(&repository, &backups, &progress);
-            let verified = watch("files", &progress, "no changes were made", verify).await?;
+            let verified =
+                run_with_progress("files", &progress, "no changes were made", verify).await?;
             Ok((backups, damaged, verified))
         })?;
         print_damage(&verified.damage);
@@ -65,7 +70,7 @@ impl VerifyArgs {
                 let backups = backups.iter().map(|backup| {
                     json!({
                         "cluster": backup.cluster,
-                        "time": timestamp_text(backup.started_ms),
+                        "time": format_timestamp(backup.started_ms),
                         "complete": is_complete(backup),
                         "partial": backup.is_partial(),
                         "missing": backup.missing,
@@ -83,13 +88,13 @@ impl VerifyArgs {
                 let mut table = output::table(&["CLUSTER", "TIME", "KEYS", "STATE"]);
                 for backup in &backups {
                     let state = if is_intact(backup) {
-                        state(backup)
+                        completeness_text(backup)
                     } else {
                         "damaged".to_owned()
                     };
                     table.add_row([
-                        short(backup).to_owned(),
-                        timestamp_text(backup.started_ms),
+                        short_cluster_id(backup).to_owned(),
+                        format_timestamp(backup.started_ms),
                         backup.keys().to_string(),
                         state,
                     ]);
@@ -97,8 +102,10 @@ impl VerifyArgs {
                 output::lines(&table.trim_fmt())?;
             }
         }
-        let latest = backups.iter().map(|backup| (&backup.cluster, backup));
-        let latest: BTreeMap<&String, &Manifest> = latest.collect();
+        let latest: BTreeMap<&String, &Manifest> = backups
+            .iter()
+            .map(|backup| (&backup.cluster, backup))
+            .collect();
         Failure::reported_unless(unreadable.is_empty() && latest.into_values().all(is_complete))
     }
 }

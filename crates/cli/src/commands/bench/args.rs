@@ -1,4 +1,4 @@
-//! The options of `quorate bench`, and the parsers of their values.
+//! The options of `quorate bench` and their value parsers.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(crate) struct BenchArgs {
         long,
         value_name = "R,…",
         value_delimiter = ',',
-        value_parser = rate,
+        value_parser = parse_rate,
         help_heading = "Load"
     )]
     pub(super) rate: Vec<f64>,
@@ -50,7 +50,7 @@ pub(crate) struct BenchArgs {
     #[arg(
         long,
         value_name = "S",
-        value_parser = measured_seconds,
+        value_parser = parse_measured_seconds,
         default_value = "10",
         help_heading = "Load"
     )]
@@ -60,7 +60,7 @@ pub(crate) struct BenchArgs {
     #[arg(
         long,
         value_name = "S",
-        value_parser = seconds,
+        value_parser = parse_seconds,
         default_value = "2",
         help_heading = "Load"
     )]
@@ -121,7 +121,7 @@ pub(crate) struct BenchArgs {
     #[arg(
         long,
         value_name = "S",
-        value_parser = measured_seconds,
+        value_parser = parse_measured_seconds,
         default_value = "1",
         help_heading = "Report"
     )]
@@ -155,12 +155,12 @@ pub(crate) struct BenchArgs {
 }
 
 impl BenchArgs {
-    /// The options of every get.
+    /// Returns the request options for gets.
     pub(super) fn read_options(&self) -> Options {
         self.read.into_options(Options::default())
     }
 
-    /// The options of every put.
+    /// Returns the request options for puts.
     pub(super) fn write_options(&self) -> Options {
         self.write.into_options(Options::default())
     }
@@ -213,25 +213,25 @@ impl FromStr for OperationMix {
     }
 }
 
-/// Parses the rate of an open loop. At a lower rate, even a day has too few requests for
-/// percentiles. At a higher one, a single thread cannot keep up.
-fn rate(text: &str) -> Result<f64, &'static str> {
+/// Parses an open-loop request rate. Below the minimum, even a day-long run has too few requests
+/// for percentiles. Above the maximum, a single thread cannot keep up.
+fn parse_rate(text: &str) -> Result<f64, &'static str> {
     match text.parse() {
         Ok(rate) if (0.001..=1e6).contains(&rate) => Ok(rate),
         _ => Err("expected a rate between 0.001 and 1000000 requests per second"),
     }
 }
 
-/// Parses how long a run or an interval is measured.
-fn measured_seconds(text: &str) -> Result<Duration, String> {
-    match seconds(text)? {
+/// Parses the nonzero duration of a run or a reporting interval.
+fn parse_measured_seconds(text: &str) -> Result<Duration, String> {
+    match parse_seconds(text)? {
         Duration::ZERO => Err("duration must be greater than 0".to_owned()),
         duration => Ok(duration),
     }
 }
 
-/// Parses the duration of a part of a run.
-fn seconds(text: &str) -> Result<Duration, String> {
+/// Parses the duration of a benchmark phase, up to one week.
+fn parse_seconds(text: &str) -> Result<Duration, String> {
     match options::duration(text)? {
         duration if duration > Duration::from_secs(7 * 24 * 3600) => {
             Err("duration must not exceed one week".to_owned())
@@ -249,13 +249,13 @@ mod tests {
         assert_eq!("1:9".parse(), Ok(OperationMix { put: 1, get: 9 }));
         assert_eq!("put".parse(), Ok(OperationMix { put: 1, get: 0 }));
         assert_eq!("get".parse(), Ok(OperationMix { put: 0, get: 1 }));
-        for wrong in ["", "1", "0:0", "1:2:3", "-1:2", "a:b", "1:9999999999"] {
-            assert!(wrong.parse::<OperationMix>().is_err(), "{wrong}");
+        for invalid in ["", "1", "0:0", "1:2:3", "-1:2", "a:b", "1:9999999999"] {
+            assert!(invalid.parse::<OperationMix>().is_err(), "{invalid}");
         }
-        assert_eq!(rate("0.5"), Ok(0.5));
-        for wrong in ["0", "-1", "1e-9", "nan", "inf", "2000000", "x"] {
-            assert!(rate(wrong).is_err(), "{wrong}");
+        assert_eq!(parse_rate("0.5"), Ok(0.5));
+        for invalid in ["0", "-1", "1e-9", "nan", "inf", "2000000", "x"] {
+            assert!(parse_rate(invalid).is_err(), "{invalid}");
         }
-        assert!(seconds("1e15").is_err());
+        assert!(parse_seconds("1e15").is_err());
     }
 }

@@ -1,29 +1,29 @@
-//! The CPU time of this process and of others on this machine.
+//! Measures the CPU time of this process and of local server processes.
 
 use std::time::Duration;
 
 use nix::time::ClockId;
 
-/// The CPU time that processes have used.
+/// A reading of cumulative CPU time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CpuUsage {
-    /// This process.
+    /// The CPU time of this process.
     pub(super) client: Duration,
-    /// The processes of `--pids` together. `None` if there are none, or if one has ended.
+    /// The total for the processes in `--pids`. `None` if there are none, or if one has exited.
     pub(super) servers: Option<Duration>,
 }
 
 impl CpuUsage {
     pub(super) fn read(pids: &[i32]) -> CpuUsage {
         let client = ClockId::CLOCK_PROCESS_CPUTIME_ID.now();
-        let servers = pids.iter().map(|pid| used(*pid));
+        let servers = pids.iter().map(|pid| process_cpu_time(*pid));
         CpuUsage {
             client: client.map_or(Duration::ZERO, Duration::from),
             servers: servers.reduce(|one, other| Some(one? + other?)).flatten(),
         }
     }
 
-    /// The difference from an earlier reading of the same processes.
+    /// Returns the CPU time used since an earlier reading of the same processes.
     pub(super) fn since(self, earlier: CpuUsage) -> CpuUsage {
         let servers = self.servers.zip(earlier.servers);
         CpuUsage {
@@ -33,23 +33,23 @@ impl CpuUsage {
     }
 }
 
-/// The CPU time that a process has used. `None` if there is no such process.
+/// Returns a process's cumulative CPU time, or `None` if the process does not exist.
 #[cfg(target_os = "linux")]
-fn used(pid: i32) -> Option<Duration> {
+fn process_cpu_time(pid: i32) -> Option<Duration> {
     let clock = ClockId::pid_cpu_clock_id(nix::unistd::Pid::from_raw(pid)).ok()?;
     clock.now().ok().map(Duration::from)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn used(_: i32) -> Option<Duration> {
+fn process_cpu_time(_: i32) -> Option<Duration> {
     None
 }
 
-/// Parses a process id of `--pids`.
+/// Parses a process id given to `--pids`.
 pub(super) fn parse_pid(text: &str) -> Result<i32, String> {
     match text.parse() {
-        // For the clock, 0 would be this process.
-        Ok(pid) if pid > 0 && used(pid).is_some() => Ok(pid),
+        // The CPU clock API would interpret pid 0 as this process.
+        Ok(pid) if pid > 0 && process_cpu_time(pid).is_some() => Ok(pid),
         _ => Err("no such process".to_owned()),
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         let own = [std::process::id() as i32];
         let before = CpuUsage::read(&own);
         while CpuUsage::read(&own).since(before).client < Duration::from_millis(5) {}
-        // The two clocks are read one after the other.
+        // The two clocks are not read atomically, so allow some slack.
         let servers = CpuUsage::read(&own).since(before).servers;
         assert!(servers > Some(Duration::from_millis(3)), "{servers:?}");
 
@@ -75,8 +75,8 @@ mod tests {
         assert!(parse_pid(&pid).is_ok());
         child.kill().unwrap();
         child.wait().unwrap();
-        for wrong in [&pid, "0", "-1", "x"] {
-            assert!(parse_pid(wrong).is_err(), "{wrong}");
+        for invalid in [&pid, "0", "-1", "x"] {
+            assert!(parse_pid(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -12,8 +12,8 @@ use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::unconstrained;
 
-/// The maximum number of requests in flight in an open loop. Further ones wait. Only a cluster that
-/// cannot keep up reaches it.
+/// The maximum number of in-flight requests in an open loop; further requests are queued. The limit
+/// is reached only if the cluster cannot keep up.
 const IN_FLIGHT_OPEN: usize = 1024;
 
 /// The load of one run.
@@ -36,8 +36,8 @@ impl fmt::Display for LoadMode {
     }
 }
 
-/// Starts requests until `end`, and waits for all to complete. `request` receives the start time
-/// for its latency: in an open loop, the scheduled time.
+/// Starts requests until `end`, and waits for all to complete. `request` receives the instant from
+/// which to measure its latency, which in an open loop is the scheduled time.
 pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Instant)) {
     let (in_flight, schedule) = match load {
         LoadMode::Closed(in_flight) => (in_flight, None),
@@ -57,8 +57,8 @@ pub(super) async fn run(load: LoadMode, end: Instant, request: impl AsyncFn(Inst
     unconstrained(join_all(workers)).await;
 }
 
-/// Sends the time when each request is due. The times are random, as from independent clients. A
-/// thread does this, because tokio's timers round up to the next millisecond.
+/// Emits each request's scheduled time when it is due. The times are random, to model independent
+/// clients. Uses a thread, because tokio's timers round up to the next millisecond.
 fn schedule(rate: f64, end: Instant) -> UnboundedReceiver<Instant> {
     let (sender, receiver) = unbounded_channel();
     thread::spawn(move || {
@@ -79,9 +79,9 @@ mod tests {
 
     use super::*;
 
-    /// Runs a load for a second on a server that does not respond from 200 ms to 600 ms. Returns
-    /// the latencies in milliseconds, in order.
-    async fn with_stall(load: LoadMode) -> Vec<u128> {
+    /// Runs a load for one second against a server that stalls from 200 ms to 600 ms. Returns the
+    /// sorted latencies in milliseconds.
+    async fn latencies_with_stall(load: LoadMode) -> Vec<u128> {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let latencies = RefCell::new(Vec::new());
@@ -98,16 +98,16 @@ mod tests {
         latencies
     }
 
-    /// Coordinated omission: the stall lasts for four tenths of the run. A closed loop sends only
-    /// one request during it. An open loop counts all requests that were due.
+    /// Checks for coordinated omission. The stall covers 40% of the run: a closed loop sends only
+    /// one request during it, whereas an open loop counts every request that was scheduled.
     #[tokio::test]
     #[ignore = "asserts latency"]
     async fn an_open_loop_counts_a_stall_for_every_request_that_was_due() {
-        let closed = with_stall(LoadMode::Closed(1)).await;
+        let closed = latencies_with_stall(LoadMode::Closed(1)).await;
         assert!(closed[closed.len() * 9 / 10] < 100, "{closed:?}");
         assert!(closed.last() >= Some(&380), "{closed:?}");
 
-        let open = with_stall(LoadMode::Open(1000.0)).await;
+        let open = latencies_with_stall(LoadMode::Open(1000.0)).await;
         assert!((800..1200).contains(&open.len()), "{}", open.len());
         assert!(open[open.len() * 7 / 10] >= 50, "{open:?}");
         assert!(open[open.len() * 9 / 10] >= 200, "{open:?}");

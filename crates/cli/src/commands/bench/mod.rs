@@ -1,7 +1,7 @@
 //! `quorate bench`
 //!
-//! `args` has the options. `workload` chooses and sends requests, and `load` decides when each one
-//! starts. `results` counts them, and `cpu` reads the CPU time of processes.
+//! `args` defines the options, `workload` generates and sends requests, and `load` schedules them.
+//! `results` collects the statistics, and `cpu` measures CPU time.
 
 mod args;
 mod cpu;
@@ -54,7 +54,7 @@ impl BenchArgs {
         }
     }
 
-    /// Performs the runs one after the other.
+    /// Runs each requested load level in sequence.
     async fn measure(&self) -> Result<Report, Failure> {
         let client = self.cluster.connect().await?;
         let workload = Workload::new(self, client.bucket(&self.bucket));
@@ -97,8 +97,10 @@ impl BenchArgs {
             let kind = workload.choose();
             // In an open loop, a request may wait for earlier ones to complete.
             if due.elapsed() >= timeout {
-                let why = "request timed out in the client queue and was not sent";
-                return recorder.borrow_mut().record(kind, due, Err(why.to_owned()));
+                let reason = "request timed out in the client queue and was not sent";
+                return recorder
+                    .borrow_mut()
+                    .record(kind, due, Err(reason.to_owned()));
             }
             let result = workload.send(kind).await;
             let failed = result.is_err();
@@ -107,16 +109,16 @@ impl BenchArgs {
                 sleep(FAILURE_PAUSE).await;
             }
         });
-        let end_interval = |at| {
-            let line = recorder.borrow_mut().end_interval(at);
+        let end_interval = |interval_end| {
+            let line = recorder.borrow_mut().end_interval(interval_end);
             output::remark(&format!("{load}, {line}"));
         };
         let intervals = async {
-            let mut at = begin + self.interval;
-            while at < end {
-                sleep_until(at.into()).await;
-                end_interval(at);
-                at += self.interval;
+            let mut interval_end = begin + self.interval;
+            while interval_end < end {
+                sleep_until(interval_end.into()).await;
+                end_interval(interval_end);
+                interval_end += self.interval;
             }
         };
         tokio::join!(requests, intervals);

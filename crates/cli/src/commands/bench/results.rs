@@ -1,4 +1,4 @@
-//! Counts requests, and presents the results as JSON and as a table.
+//! Collects request statistics, and renders them as JSON or as a table.
 //!
 //! A request belongs to a run if it was scheduled within the measurement window. Throughput and CPU
 //! time are based on the requests that completed within that window.
@@ -16,27 +16,27 @@ use super::load::LoadMode;
 use super::workload::RequestKind;
 use crate::output;
 
-/// The longest latency that is recorded, in nanoseconds: the longest timeout, and the wait before a
-/// request was sent. Longer ones are recorded with this value.
+/// The maximum recorded latency in nanoseconds, which covers the longest timeout plus client-side
+/// queueing. Higher latencies are clamped to it.
 const LATENCY_NS_MAX: u64 = 1_000_000_000_000;
 /// The maximum number of distinct error messages. Further failures are counted together.
 const MESSAGES_MAX: usize = 20;
 
-/// Counts the requests of one run.
+/// Collects the statistics of one run.
 pub(super) struct Recorder {
     measured: Range<Instant>,
     total: Stats,
-    /// The requests that have ended since `interval_start`.
+    /// The requests that have completed since `interval_start`.
     interval: Stats,
     interval_start: Instant,
     kinds: BTreeMap<&'static str, Stats>,
 }
 
-/// Counts some requests.
+/// Raw statistics for a group of requests.
 struct Stats {
     /// The latencies of requests that succeeded, in nanoseconds.
     latency: Histogram<u64>,
-    /// Successful responses within the measured time.
+    /// The number of successful responses within the measurement window.
     responded: u64,
     failures: BTreeMap<String, u64>,
 }
@@ -52,13 +52,13 @@ pub(super) struct Report {
 pub(super) struct RunResult {
     #[serde(flatten)]
     load: LoadMode,
-    /// All kinds of requests together.
+    /// The summary across all request kinds.
     total: RequestSummary,
     operations: BTreeMap<&'static str, RequestSummary>,
     cpu: CpuPerRequest,
 }
 
-/// The results of some requests.
+/// Summary statistics for a group of requests.
 #[derive(Serialize)]
 struct RequestSummary {
     /// The number of requests that succeeded.
@@ -83,7 +83,7 @@ struct Latency {
 #[derive(Serialize)]
 struct CpuPerRequest {
     client_us_per_request: f64,
-    /// `None` without `--pids`, or if one of them has ended.
+    /// `None` without `--pids`, or if one of the processes has exited.
     servers_us_per_request: Option<f64>,
 }
 
@@ -126,11 +126,11 @@ impl Recorder {
         }
     }
 
-    /// Records a request that ends now.
+    /// Records a request that has just completed.
     pub(super) fn record(&mut self, kind: RequestKind, due: Instant, result: Result<(), String>) {
         let now = Instant::now();
-        let of_kind = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
-        for stats in [&mut self.total, &mut self.interval, of_kind] {
+        let kind_stats = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
+        for stats in [&mut self.total, &mut self.interval, kind_stats] {
             stats.responded += u64::from(result.is_ok() && self.measured.contains(&now));
             if !self.measured.contains(&due) {
                 continue;
@@ -140,21 +140,21 @@ impl Recorder {
                     let ns = u64::try_from((now - due).as_nanos()).unwrap_or(u64::MAX);
                     stats.latency.saturating_record(ns);
                 }
-                Err(why) => {
+                Err(reason) => {
                     let failures = &mut stats.failures;
-                    let is_listed = failures.len() < MESSAGES_MAX || failures.contains_key(why);
-                    let why = if is_listed { why } else { "other failures" };
-                    *failures.entry(why.to_owned()).or_default() += 1;
+                    let is_listed = failures.len() < MESSAGES_MAX || failures.contains_key(reason);
+                    let reason = if is_listed { reason } else { "other failures" };
+                    *failures.entry(reason.to_owned()).or_default() += 1;
                 }
             }
         }
     }
 
-    /// Ends the current interval, and returns its line.
+    /// Ends the current reporting interval, and returns its summary line.
     pub(super) fn end_interval(&mut self, end: Instant) -> String {
         let seconds = (end - replace(&mut self.interval_start, end)).as_secs_f64();
         let results = replace(&mut self.interval, Stats::new()).into_results(seconds);
-        let ms = |of: fn(&Latency) -> f64| number(results.latency_ms.as_ref().map(of));
+        let ms = |field: fn(&Latency) -> f64| format_number(results.latency_ms.as_ref().map(field));
         let mut line = format!(
             "{:.1} s: {:.0} req/s, p50 {} ms, p99 {}, p99.9 {}, {} failed",
             (end - self.measured.start).as_secs_f64(),
@@ -165,51 +165,51 @@ impl Recorder {
             results.failed,
         );
         let failures = results.failures.iter();
-        line.extend(failures.map(|(why, count)| format!(" [{count}: {why}]")));
+        line.extend(failures.map(|(reason, count)| format!(" [{count}: {reason}]")));
         line
     }
 
     pub(super) fn into_run(self, load: LoadMode, cpu: CpuUsage) -> RunResult {
         let seconds = (self.measured.end - self.measured.start).as_secs_f64();
         let responded = self.total.responded as f64;
-        let each = |used: Duration| used.as_secs_f64() * 1e6 / responded;
-        let kinds = self.kinds.into_iter();
-        let operations = kinds.map(|(name, stats)| (name, stats.into_results(seconds)));
+        let us_per_request = |used: Duration| used.as_secs_f64() * 1e6 / responded;
+        let operations = self
+            .kinds
+            .into_iter()
+            .map(|(name, stats)| (name, stats.into_results(seconds)));
         RunResult {
             load,
             operations: operations.collect(),
             total: self.total.into_results(seconds),
             cpu: CpuPerRequest {
-                client_us_per_request: each(cpu.client),
-                servers_us_per_request: cpu.servers.map(each),
+                client_us_per_request: us_per_request(cpu.client),
+                servers_us_per_request: cpu.servers.map(us_per_request),
             },
         }
     }
 }
 
 impl Report {
-    /// How many requests succeeded, and how many failed.
+    /// Returns the numbers of successful and failed requests.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let total =
-            |of: fn(&RequestSummary) -> u64| self.runs.iter().map(|run| of(&run.total)).sum();
-        (
-            total(|results| results.count),
-            total(|results| results.failed),
-        )
+        let succeeded = self.runs.iter().map(|run| run.total.count).sum();
+        let failed = self.runs.iter().map(|run| run.total.failed).sum();
+        (succeeded, failed)
     }
 
-    /// The failures of all runs, one line for each message.
+    /// Returns one line per run and distinct error message.
     pub(super) fn failures(&self) -> Vec<String> {
-        let of_run = |run: &RunResult| {
-            let load = run.load.to_string();
-            let failures = run.total.failures.clone().into_iter();
-            failures.map(move |(why, count)| format!("{load}: {count} failed: {why}"))
-        };
-        self.runs.iter().flat_map(of_run).collect()
+        let mut lines = Vec::new();
+        for run in &self.runs {
+            for (reason, count) in &run.total.failures {
+                lines.push(format!("{}: {count} failed: {reason}", run.load));
+            }
+        }
+        lines
     }
 
-    /// A table with one row for each kind of request. If there are several kinds, a row for all of
-    /// them comes first.
+    /// Renders a table with one row per request kind, preceded by a total if there are several
+    /// kinds.
     pub(super) fn table(&self) -> String {
         let mut table = output::table(&[
             "LOAD",
@@ -227,20 +227,19 @@ impl Report {
         ]);
         table.align_right(2);
         for run in &self.runs {
-            let mut first = vec![("all", &run.total)];
-            if run.operations.len() == 1 {
-                first.clear();
-            }
+            let total = (run.operations.len() != 1).then_some(("all", &run.total));
             let kinds = run
                 .operations
                 .iter()
                 .map(|(name, results)| (*name, results));
             let mut cpu = vec![
-                number(Some(run.cpu.client_us_per_request)),
-                number(run.cpu.servers_us_per_request),
+                format_number(Some(run.cpu.client_us_per_request)),
+                format_number(run.cpu.servers_us_per_request),
             ];
-            for (name, results) in first.into_iter().chain(kinds) {
-                let ms = |of: fn(&Latency) -> f64| number(results.latency_ms.as_ref().map(of));
+            for (name, results) in total.into_iter().chain(kinds) {
+                let ms = |field: fn(&Latency) -> f64| {
+                    format_number(results.latency_ms.as_ref().map(field))
+                };
                 let mut row = vec![
                     run.load.to_string(),
                     name.to_owned(),
@@ -253,7 +252,7 @@ impl Report {
                     ms(|latency| latency.max),
                     results.failed.to_string(),
                 ];
-                // The CPU time is known only for all kinds together.
+                // CPU time is not measured per request kind, so only the first row shows it.
                 row.append(&mut cpu);
                 table.add_row(row);
             }
@@ -262,8 +261,9 @@ impl Report {
     }
 }
 
-/// Formats a number. A cost per request is not finite if no request completed.
-fn number(number: Option<f64>) -> String {
+/// Formats a number, or `-` if it is missing or not finite. A per-request cost is not finite if no
+/// request completed.
+fn format_number(number: Option<f64>) -> String {
     let number = number.filter(|number| number.is_finite());
     number.map_or("-".to_owned(), |number| format!("{number:.2}"))
 }
@@ -283,8 +283,8 @@ mod tests {
         let line = recorder.end_interval(at(2));
         assert!(line.starts_with("2.0 s: 3 req/s, p50 "), "{line}");
         assert!(line.ends_with(", 0 failed"), "{line}");
-        for why in ["late", "rejected", "late"] {
-            recorder.record(RequestKind::Put, start, Err(why.to_owned()));
+        for reason in ["late", "rejected", "late"] {
+            recorder.record(RequestKind::Put, start, Err(reason.to_owned()));
         }
         assert_eq!(
             recorder.end_interval(at(4)),
@@ -313,7 +313,7 @@ mod tests {
             (&json["in_flight"], &json["total"]["count"]),
             (&64.into(), &1.into())
         );
-        // Both gets completed in that time.
+        // Both gets completed within the measurement window.
         assert_eq!(json["cpu"]["client_us_per_request"], 12.5);
         assert!(
             json["operations"]["get"]["latency_ms"]["p50"].as_f64() >= Some(99.0),

@@ -9,16 +9,16 @@ use rand::{Rng, RngCore};
 
 use super::args::{BenchArgs, OperationMix, YcsbWorkload};
 
-/// The number of keys that are written at a time before the first run.
-const PREPARED_AT_ONCE: usize = 64;
-/// An odd factor, so that multiplication by it is a bijection of the 64-bit numbers. Consecutive
-/// numbers thus become names that are far apart in key order, as real keys are. Ascending keys
-/// would make a sorted store look faster than it is.
+/// The number of concurrent writes while preloading the working set.
+const PRELOAD_CONCURRENCY: usize = 64;
+/// An odd multiplier, which makes multiplication a bijection on `u64`. It scatters consecutive key
+/// numbers across the key order, like real keys. Ascending keys would make a sorted store look
+/// faster than it is.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The skew of the Zipfian distribution in YCSB.
 const ZIPFIAN_EXPONENT: f64 = 0.99;
 
-/// The kinds of requests.
+/// The kind of a benchmark request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestKind {
     Put,
@@ -27,7 +27,7 @@ pub(super) enum RequestKind {
 }
 
 impl RequestKind {
-    /// Its name in results.
+    /// Returns the label used in the results.
     pub(super) fn name(self) -> &'static str {
         match self {
             RequestKind::Put => "put",
@@ -41,8 +41,8 @@ impl RequestKind {
 pub(super) struct Workload<'a> {
     args: &'a BenchArgs,
     bucket: Bucket,
-    /// With `--overwrite`, the keys without a write in flight, by number, and the contexts of their
-    /// values. Two writes to a key at the same time would leave siblings.
+    /// With `--overwrite`, the number and causal context of each key that has no write in flight.
+    /// Concurrent writes to one key would create siblings.
     idle: RefCell<Vec<(u64, Context)>>,
     /// With `--workload`, the popularity of the keys.
     zipfian: Option<WeightedIndex<f64>>,
@@ -60,18 +60,19 @@ impl<'a> Workload<'a> {
         }
     }
 
-    /// Makes sure that every key of the key space has one value of the right size.
+    /// Ensures that every key in the working set has a single value of the configured size.
     pub(super) async fn prepare(&self) -> Result<(), Error> {
         stream::iter(0..self.args.keys)
             .map(|number| self.prepare_key(number))
-            .buffer_unordered(PREPARED_AT_ONCE)
+            .buffer_unordered(PRELOAD_CONCURRENCY)
             .try_collect()
             .await
     }
 
     async fn prepare_key(&self, number: u64) -> Result<(), Error> {
-        let (options, timeout) = (self.args.read_options(), self.args.timeout.timeout);
-        let get = self.bucket.get(name(number));
+        let options = self.args.read_options();
+        let timeout = self.args.timeout.timeout;
+        let get = self.bucket.get(key_name(number));
         let found = get.options(options).timeout(timeout).await?;
         let is_ready = found.as_ref().is_some_and(|found| {
             found
@@ -82,7 +83,7 @@ impl<'a> Workload<'a> {
         let context = match context {
             Some(context) if is_ready => context,
             context => {
-                self.put(name(number), Some(context.unwrap_or_default()))
+                self.put(key_name(number), Some(context.unwrap_or_default()))
                     .await?
             }
         };
@@ -97,20 +98,20 @@ impl<'a> Workload<'a> {
         choose(self.args.workload, self.args.mix, &mut rand::rng())
     }
 
-    /// Chooses a key of the key space.
+    /// Picks a random key from the working set.
     fn choose_key(&self) -> String {
-        name(match &self.zipfian {
+        key_name(match &self.zipfian {
             Some(zipfian) => rand::rng().sample(zipfian) as u64,
             None => rand::rng().random_range(0..self.args.keys),
         })
     }
 
-    /// Sends a request. Fails with a message for people.
+    /// Sends a request. The error is a human-readable message.
     pub(super) async fn send(&self, kind: RequestKind) -> Result<(), String> {
         let (key, context) = match kind {
             RequestKind::Get => return self.get(self.choose_key()).await.map(drop),
             RequestKind::Put if self.args.overwrite => return self.overwrite().await,
-            // An update of YCSB is a blind write.
+            // A YCSB update is a blind write.
             RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
             RequestKind::Put => (
                 format!("put-{:016x}", rand::rng().next_u64()),
@@ -135,7 +136,7 @@ impl<'a> Workload<'a> {
         }
     }
 
-    /// Replaces the value of a random key without a write in flight.
+    /// Overwrites a random key that has no write in flight.
     async fn overwrite(&self) -> Result<(), String> {
         let (number, context) = {
             let mut idle = self.idle.borrow_mut();
@@ -146,7 +147,7 @@ impl<'a> Workload<'a> {
             let chosen = rand::rng().random_range(0..idle.len());
             idle.swap_remove(chosen)
         };
-        let put = self.put(name(number), Some(context.clone())).await;
+        let put = self.put(key_name(number), Some(context.clone())).await;
         let (context, result) = match put {
             Ok(context) => (context, Ok(())),
             // The write may still arrive, so the key is not used again.
@@ -157,7 +158,7 @@ impl<'a> Workload<'a> {
         result
     }
 
-    /// Writes a random value, which does not compress. Without a context, it replaces all values.
+    /// Writes a random, incompressible value. Without a context, it overwrites all existing values.
     async fn put(&self, key: String, context: Option<Context>) -> Result<Context, Error> {
         let mut value = vec![0; self.args.size];
         rand::rng().fill_bytes(&mut value);
@@ -171,8 +172,8 @@ impl<'a> Workload<'a> {
     }
 }
 
-/// The name of a key of the key space.
-fn name(number: u64) -> String {
+/// Returns the name of the working-set key with this number.
+fn key_name(number: u64) -> String {
     format!("key-{:016x}", number.wrapping_mul(SCATTER))
 }
 
@@ -191,7 +192,7 @@ fn choose(workload: Option<YcsbWorkload>, mix: OperationMix, rng: &mut impl Rng)
     }
 }
 
-/// The Zipfian distribution of key numbers. [`name`] scatters the popular keys.
+/// Returns a Zipfian distribution over key numbers. [`key_name`] scatters the popular keys.
 fn zipfian(keys: u64) -> WeightedIndex<f64> {
     let weights = (1..=keys).map(|rank| (rank as f64).powf(-ZIPFIAN_EXPONENT));
     WeightedIndex::new(weights).expect("key count must be nonzero")
@@ -204,10 +205,14 @@ mod tests {
 
     use super::*;
 
-    /// The percentage of random draws for which `draw` is true.
+    /// Returns the percentage of random draws for which `draw` is true.
     fn percent(draw: impl Fn(&mut StdRng) -> bool) -> usize {
         let mut rng = StdRng::seed_from_u64(1);
-        ((0..100_000).filter(|_| draw(&mut rng)).count() + 500) / 1_000
+        let hits = (0..100_000)
+            .map(|_| draw(&mut rng))
+            .filter(|hit| *hit)
+            .count();
+        (hits + 500) / 1_000
     }
 
     #[test]

@@ -6,19 +6,18 @@ use quorate_report::{StagedChange, apply_staged};
 use quorate_ring::NodeSpec;
 
 use super::outage::apply_layout;
-use super::plan::missing_nodes;
+use super::plan::reachability_warnings;
 use super::stage::check_is_new;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 
-/// Applies a layout that also contains this node. Changes that operators have staged stay staged.
-/// Does nothing if the layout already contains the node.
+/// Applies a layout that adds this node, leaving any staged changes untouched. Does nothing if the
+/// layout already contains the node.
 ///
 /// # Errors
 ///
-/// Nothing changes if a node does not respond, or if another change is in progress. If another
-/// layout is applied at the same time, only one of the two is accepted. So the caller can repeat
-/// this until it succeeds.
+/// Fails without changing anything if a node is unreachable or another change is in progress. Of
+/// two layouts applied concurrently, only one is accepted, so the caller can safely retry.
 pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Failure> {
     let client = cluster.connect().await?;
     let known = client.layouts().await.map_err(Failure::new)?;
@@ -40,9 +39,9 @@ pub(crate) async fn add(cluster: &ClusterArgs, node: &NodeSpec) -> Result<(), Fa
     let changes = BTreeMap::from([(node.name.clone(), join)]);
     let apply = apply_staged(&changes, newest).map_err(Failure::new)?;
     let status = client.status().await.map_err(Failure::new)?;
-    let missing = missing_nodes(&known.live, &apply, &status);
+    let missing = reachability_warnings(&known.live, &apply, &status);
     if !missing.is_empty() {
-        let messages = Vec::from_iter(missing.into_iter().map(|warning| warning.message));
+        let messages: Vec<_> = missing.into_iter().map(|warning| warning.message).collect();
         return Err(Failure::new(messages.join(" ")));
     }
     apply_layout(&client, apply).await?;

@@ -6,9 +6,9 @@ use quorate_report::{Warning, WarningCode};
 use serde_json::json;
 
 use super::outage::apply_layout;
-use super::plan::planned;
+use super::plan::build_plan;
 use super::progress;
-use super::refresh::record_change;
+use super::refresh::update_cluster_dir;
 use super::replica_counts::ACCEPT_FEWER_REPLICAS;
 use super::staged::DirectChangeArgs;
 use crate::failure::Failure;
@@ -75,7 +75,7 @@ pub(super) struct AcceptedRisks {
 }
 
 impl AcceptedRisks {
-    /// Accepts at most a reduction in replicas.
+    /// Accepts a reduction in replicas if `is_accepted` is set, and no other risk.
     pub(super) fn fewer_replicas(is_accepted: bool) -> AcceptedRisks {
         AcceptedRisks {
             accept_fewer_replicas: is_accepted,
@@ -84,7 +84,8 @@ impl AcceptedRisks {
     }
 
     pub(super) fn check(&self, risks: &[Warning]) -> Result<(), Failure> {
-        let (mut lines, mut flags) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut flags = Vec::new();
         for (code, is_accepted, flag) in [
             (
                 WarningCode::QuorumOverlapLost,
@@ -102,7 +103,7 @@ impl AcceptedRisks {
                 ACCEPT_FEWER_REPLICAS,
             ),
         ] {
-            let found = Vec::from_iter(risks.iter().filter(|risk| risk.code == code));
+            let found: Vec<_> = risks.iter().filter(|risk| risk.code == code).collect();
             if !is_accepted && !found.is_empty() {
                 lines.extend(found.iter().map(ToString::to_string));
                 flags.push(flag);
@@ -124,38 +125,38 @@ impl ApplyArgs {
         self.direct.resolve_names(&self.cluster)?;
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let (planned, staged, mut apply) = planned(&client, &self.direct).await?;
+            let (plan, staged, mut apply) = build_plan(&client, &self.direct).await?;
             apply.accept_loss = self.accept_loss;
             apply.override_buckets = self.override_buckets;
-            if planned.is_empty() {
+            if plan.is_empty() {
                 return Err(Failure::new(
                     "no staged changes; see `quorate cluster --help`",
                 ));
             }
-            if planned.effect.version != self.version {
+            if plan.effect.version != self.version {
                 return Err(Failure::new(format!(
                     "layout version conflict: the next version is {}, not {}; run `quorate \
                      cluster plan` again",
-                    planned.effect.version, self.version
+                    plan.effect.version, self.version
                 )));
             }
-            if self.plan.as_ref().is_some_and(|plan| *plan != planned.plan) {
+            if self.plan.as_ref().is_some_and(|id| *id != plan.plan) {
                 return Err(Failure::new(
                     "staged changes or affected buckets differ from the plan; run `quorate \
                      cluster plan` again",
                 ));
             }
-            if !self.force && !planned.blockers.is_empty() {
-                let blockers = Vec::from_iter(planned.blockers.iter().map(ToString::to_string));
+            if !self.force && !plan.blockers.is_empty() {
+                let blockers: Vec<_> = plan.blockers.iter().map(ToString::to_string).collect();
                 return Err(Failure::new(format!(
                     "the layout change would stall:\n{}\nResolve these warnings, or use --force",
                     blockers.join("\n")
                 )));
             }
-            self.accepted.check(&planned.risks)?;
+            self.accepted.check(&plan.risks)?;
             let mut pending_cleanup: &[String] = &[];
             if self.override_buckets && self.accept_loss {
-                pending_cleanup = &planned.leaving_buckets;
+                pending_cleanup = &plan.leaving_buckets;
             }
             if !pending_cleanup.is_empty() && self.plan.is_none() {
                 return Err(Failure::new(format!(
@@ -165,14 +166,14 @@ impl ApplyArgs {
                 )));
             }
             let version = apply_layout(&client, apply).await?;
-            // The layout is applied, so no failure may skip the remaining steps.
+            // The layout is committed, so defer errors until the remaining steps have run.
             let dropped = drop_buckets(&client, pending_cleanup).await;
-            record_change(&self.cluster, &client, version).await;
-            let shown = match format {
+            update_cluster_dir(&self.cluster, &client, version).await;
+            let printed = match format {
                 Format::Json => Ok(()),
-                Format::Table => planned
+                Format::Table => plan
                     .show_changes()
-                    .and_then(|()| output::warnings(&planned.keyspace_warnings))
+                    .and_then(|()| output::warnings(&plan.keyspace_warnings))
                     .and_then(|()| output::line(&format!("Layout version {version} committed."))),
             };
             if let Err(failure) = staged.remove_applied(&client).await {
@@ -182,7 +183,7 @@ impl ApplyArgs {
                 ));
             }
             dropped?;
-            shown?;
+            printed?;
             if self.follow {
                 return progress::follow(&self.cluster, &client, version, format).await;
             }

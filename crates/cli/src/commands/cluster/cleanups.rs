@@ -1,5 +1,5 @@
-//! Finds the nodes that cannot accept the next layout yet. A node first deletes the old data of a
-//! vnode that it gets back. Meanwhile, writes fail if their quorums need this node.
+//! Finds nodes that cannot accept the next layout yet. A node that regains a vnode must first
+//! delete that vnode's old data. Until then, writes fail if their quorum needs the node.
 
 use std::collections::BTreeSet;
 
@@ -7,15 +7,16 @@ use quorate_protocol::{ClusterStatus, LayoutChange, NodeLayoutStatus};
 use quorate_report::{Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, Partition};
 
-/// One warning for each node that gains vnodes in `next` while it deletes others, or is about to.
-/// Such a node counts if it joins, or if `next` alters a keyspace. An alteration can give a
-/// partition back to a majority of its replicas at once.
-pub(super) fn unfinished_cleanups(
+/// Returns a warning for each node that gains vnodes in `next` while a cleanup is running or
+/// imminent on it. Only joining nodes are considered, unless `next` alters a keyspace: an
+/// alteration can return a partition to a majority of its replicas at once.
+pub(super) fn pending_cleanup_warnings(
     known: &NodeLayoutStatus,
     next: &Layout,
     status: &ClusterStatus,
 ) -> Vec<Warning> {
-    let (oldest, current) = (&known.live.current, known.live.newest());
+    let oldest = &known.live.current;
+    let current = known.live.newest();
     let alters = current.altered_keyspaces() != next.altered_keyspaces();
     let gaining = gaining_nodes(known, current, next);
     let mut about_to_delete = BTreeSet::new();
@@ -42,7 +43,7 @@ pub(super) fn unfinished_cleanups(
     warnings.collect()
 }
 
-/// The nodes that hold some vnode in `to`, but not in `from`.
+/// Returns the nodes that hold a vnode in `to` that they do not hold in `from`.
 fn gaining_nodes(known: &NodeLayoutStatus, from: &Layout, to: &Layout) -> BTreeSet<NodeId> {
     let mut gaining = BTreeSet::new();
     for named in &known.keyspaces {
@@ -63,16 +64,18 @@ mod tests {
     use quorate_ring::{ClusterId, Keyspace, LayoutSpec, ReplicationChange};
 
     use super::*;
-    use crate::commands::cluster::keyspace_plan::tests::{nodes, to};
+    use crate::commands::cluster::keyspace_plan::tests::{nodes, replication_with};
 
     #[test]
-    fn a_region_gets_a_set_back_only_before_the_final_sync_or_after_the_cleanup() {
-        let (nodes, set) = (nodes(&["eu", "us"]), Keyspace::new(3, None).unwrap());
+    fn readding_a_region_warns_between_final_sync_and_end_of_cleanup() {
+        let nodes = nodes(&["eu", "us"]);
+        let keyspace = Keyspace::new(3, None).unwrap();
         let altered = |layout: &Layout, regions: &[&str]| {
-            let (set, to) = (set.clone(), to(3, regions, "eu"));
-            let next =
-                layout.next_altered(nodes.clone(), &[ReplicationChange { keyspace: set, to }]);
-            next.unwrap()
+            let change = ReplicationChange {
+                keyspace: keyspace.clone(),
+                to: replication_with(3, regions, "eu"),
+            };
+            layout.next_altered(nodes.clone(), &[change]).unwrap()
         };
         let first = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes.clone())).unwrap();
         let in_eu = altered(&first, &["eu"]);
@@ -89,7 +92,7 @@ mod tests {
                 history: Vec::new(),
                 keyspaces: vec![NamedKeyspace {
                     name: "default".to_owned(),
-                    keyspace: set.clone(),
+                    keyspace: keyspace.clone(),
                 }],
             };
             let mut report = NodeStatus {
@@ -101,7 +104,7 @@ mod tests {
                 nodes: vec![report],
                 ..ClusterStatus::default()
             };
-            !unfinished_cleanups(&known, &back, &status).is_empty()
+            !pending_cleanup_warnings(&known, &back, &status).is_empty()
         };
         let mut change = LayoutChange::new(ProposedLayout {
             layout: in_eu.clone(),

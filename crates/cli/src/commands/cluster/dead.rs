@@ -1,18 +1,18 @@
-//! `quorate cluster declare-dead`: replaces the rebalance in progress by one without the
+//! `quorate cluster declare-dead`: replaces the rebalance in progress with one that excludes the
 //! permanently failed nodes.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{ApplyLayoutRequest, last_region_text};
+use quorate_protocol::{ApplyLayoutRequest, last_region_message};
 use quorate_ring::NodeId;
 use serde_json::json;
 
 use super::apply::AcceptedRisks;
-use super::losses::{forced_change_warnings, last_regions, losses};
-use super::machines::{live_nodes, named_now};
+use super::losses::{forced_change_warnings, last_region_losses, losses};
+use super::machines::{current_nodes_named, live_nodes};
 use super::outage::apply_layout;
 use super::plan::next_layout;
-use super::refresh::record_change;
+use super::refresh::update_cluster_dir;
 use super::replica_counts::fewer_replicas;
 use super::stranded::revert_stranded_keyspaces;
 use crate::failure::Failure;
@@ -63,7 +63,7 @@ impl DeclareDeadArgs {
             let mut dead: BTreeSet<NodeId> = BTreeSet::new();
             let all = live_nodes(&live);
             for name in &self.nodes {
-                let nodes = named_now(&known, &all, name);
+                let nodes = current_nodes_named(&known, &all, name);
                 if nodes.is_empty() {
                     return Err(Failure::NotFound(format!(
                         "node or machine not found in this layout change: {name}"
@@ -80,13 +80,13 @@ impl DeclareDeadArgs {
                 }
             }
             let newest = live.newest();
-            let left = newest
+            let remaining = newest
                 .nodes()
                 .iter()
                 .filter(|spec| !dead.contains(&spec.id));
             let mut apply = ApplyLayoutRequest {
                 version: newest.version() + 1,
-                nodes: left.cloned().collect(),
+                nodes: remaining.cloned().collect(),
                 dead,
                 accept_loss: self.accept_loss,
                 override_buckets: self.override_buckets,
@@ -95,20 +95,22 @@ impl DeclareDeadArgs {
             };
             let reverted = revert_stranded_keyspaces(&known, &mut apply);
             let next = next_layout(newest, &apply).await.map_err(Failure::new)?;
-            // Accepting the loss of data includes the loss of replicas.
+            // `--accept-loss` implies accepting fewer replicas.
             if forced_change_warnings(newest, &apply, &status, losses(&known, &apply)).is_empty() {
                 AcceptedRisks::fewer_replicas(self.accept_fewer_replicas)
                     .check(&fewer_replicas(&known, &next))?;
             }
             // With both flags, the node skips this check and expects the buckets to be dropped.
             if self.override_buckets && self.accept_loss {
-                let leaving = last_regions(&client, &known, &next, &apply).await?.leaving;
+                let leaving = last_region_losses(&client, &known, &next, &apply)
+                    .await?
+                    .leaving;
                 if !leaving.is_empty() {
-                    return Err(Failure::new(last_region_text(leaving)));
+                    return Err(Failure::new(last_region_message(leaving)));
                 }
             }
             let version = apply_layout(&client, apply).await?;
-            record_change(&self.cluster, &client, version).await;
+            update_cluster_dir(&self.cluster, &client, version).await;
             if format == Format::Json {
                 let done = json!({ "version": version, "dead": self.nodes, "warnings": reverted });
                 return output::json(&done);

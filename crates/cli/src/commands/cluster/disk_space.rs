@@ -5,14 +5,17 @@ use quorate_report::{NodePlan, Warning, WarningCode};
 
 use crate::output::human_bytes;
 
-/// Warns if the data that a node has to copy does not fit above its disk reserve.
-pub(super) fn insufficient_space(node: &NodePlan, status: &ClusterStatus) -> Option<Warning> {
-    let reported = status.nodes.iter().find(|one| one.name == node.name)?;
+/// Warns if the data that a node will receive exceeds its free space minus the disk reserve.
+pub(super) fn disk_space_warning(node: &NodePlan, status: &ClusterStatus) -> Option<Warning> {
+    let reported = status
+        .nodes
+        .iter()
+        .find(|report| report.name == node.name)?;
     let reserve = reported.disk_reserve_bytes;
-    let room = reported.disk_free_bytes.saturating_sub(reserve);
+    let available = reported.disk_free_bytes.saturating_sub(reserve);
     // A node that does not know its free space reports 0 for both.
     let is_known = reserve > 0 || reported.disk_free_bytes > 0;
-    (is_known && node.bytes_gained > room).then(|| {
+    (is_known && node.bytes_gained > available).then(|| {
         Warning::for_node(
             WarningCode::InsufficientDiskSpace,
             &node.name,
@@ -21,7 +24,7 @@ pub(super) fn insufficient_space(node: &NodePlan, status: &ClusterStatus) -> Opt
                  The node may reject writes and block the change. Free disk space first.",
                 node.name,
                 human_bytes(node.bytes_gained),
-                human_bytes(room)
+                human_bytes(available)
             ),
         )
     })
@@ -49,7 +52,7 @@ mod tests {
                 nodes: vec![reported],
                 ..ClusterStatus::default()
             };
-            insufficient_space(&node, &status).is_some()
+            disk_space_warning(&node, &status).is_some()
         };
         assert!(!warns(20, 50, 30));
         assert!(warns(21, 50, 30));

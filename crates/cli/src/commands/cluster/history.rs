@@ -35,18 +35,18 @@ impl HistoryArgs {
             let earlier = known
                 .history
                 .iter()
-                .filter(|old| old.version < past.version);
-            let earlier = earlier.flat_map(|old| &old.nodes);
-            let mut what = describe_changes(before, past, earlier);
+                .filter(|old| old.version < past.version)
+                .flat_map(|old| &old.nodes);
+            let mut changes = describe_changes(before, past, earlier);
             if let Some(before) = before {
-                what.extend(describe_alterations(before, past, &known.keyspaces));
+                changes.extend(describe_alterations(before, past, &known.keyspaces));
             }
-            rows.push((past, what));
+            rows.push((past, changes));
             before = Some(past);
         }
         match format {
             Format::Json => {
-                let rows = rows.iter().map(|(past, what)| {
+                let rows = rows.iter().map(|(past, changes)| {
                     json!({
                         "version": past.version,
                         "since_s": past.since_s,
@@ -54,7 +54,7 @@ impl HistoryArgs {
                         "dead": past.dead,
                         "feature_level": past.feature_level,
                         "altered_keyspaces": past.altered_keyspaces,
-                        "changes": what,
+                        "changes": changes,
                     })
                 });
                 output::json(&json!({
@@ -64,12 +64,12 @@ impl HistoryArgs {
             }
             Format::Table => {
                 let mut table = output::table(&["VERSION", "SINCE", "NODES", "CHANGES"]);
-                for (past, what) in rows {
+                for (past, changes) in rows {
                     table.add_row([
                         past.version.to_string(),
-                        since(past.since_s),
+                        format_since(past.since_s),
                         past.nodes.len().to_string(),
-                        what.join("; "),
+                        changes.join("; "),
                     ]);
                 }
                 output::lines(&table.trim_fmt())
@@ -78,36 +78,36 @@ impl HistoryArgs {
     }
 }
 
-fn since(seconds: u64) -> String {
+fn format_since(seconds: u64) -> String {
     match seconds {
         0 => "-".to_owned(),
         seconds => {
-            let at = UNIX_EPOCH + Duration::from_secs(seconds);
-            humantime::format_rfc3339_seconds(at).to_string()
+            let time = UNIX_EPOCH + Duration::from_secs(seconds);
+            humantime::format_rfc3339_seconds(time).to_string()
         }
     }
 }
 
-/// Describes the keyspaces whose replication differs between two layouts. A keyspace that has no
-/// buckets any more is shown by its id.
+/// Describes the keyspaces whose replication differs between two layouts. A keyspace that no longer
+/// has buckets is identified by its id.
 fn describe_alterations(
     before: &LayoutHistoryEntry,
     after: &LayoutHistoryEntry,
-    sets: &[NamedKeyspace],
+    keyspaces: &[NamedKeyspace],
 ) -> Vec<String> {
-    let mut words = Vec::new();
+    let mut descriptions = Vec::new();
     for (id, replication) in &after.altered_keyspaces {
         if before.altered_keyspaces.get(id) != Some(replication) {
-            let named = sets.iter().find(|named| named.keyspace.id() == *id);
+            let named = keyspaces.iter().find(|named| named.keyspace.id() == *id);
             let name = named.map_or_else(|| id.to_string(), |named| named.name.clone());
             let text = replication_text(replication);
-            words.push(format!("keyspace {name}: {text}"));
+            descriptions.push(format!("keyspace {name}: {text}"));
         }
     }
-    words
+    descriptions
 }
 
-/// Describes the changes between two layouts. `earlier` has the nodes of all previous layouts.
+/// Describes the changes between two layouts. `earlier` yields the nodes of all previous layouts.
 fn describe_changes<'a>(
     before: Option<&LayoutHistoryEntry>,
     after: &LayoutHistoryEntry,
@@ -117,48 +117,57 @@ fn describe_changes<'a>(
         return Vec::new();
     };
     let machines = MachineMap::of(before.nodes.iter().chain(&after.nodes));
-    let say = |nodes: Vec<&str>, what: &'static str| {
-        let names = machines.names(&nodes).into_iter();
-        names.map(move |name| format!("{name} {what}"))
+    let describe_nodes = |nodes: Vec<&str>, event: &'static str| {
+        machines
+            .names(&nodes)
+            .into_iter()
+            .map(move |name| format!("{name} {event}"))
     };
-    let (mut words, mut joined, mut left) = (Vec::new(), Vec::new(), Vec::new());
+    let mut descriptions = Vec::new();
+    let mut joined = Vec::new();
+    let mut departed = Vec::new();
     for node in &after.nodes {
         match before.nodes.iter().find(|old| old.id == node.id) {
             None => joined.push(&*node.name),
             Some(old) if old != node => {
-                let mut what = Vec::new();
+                let mut attributes = Vec::new();
                 if old.weight != node.weight {
-                    what.push(format!("weight {}", node.weight));
+                    attributes.push(format!("weight {}", node.weight));
                 }
                 if old.region != node.region {
-                    what.push(format!("region {}", node.region));
+                    attributes.push(format!("region {}", node.region));
                 }
                 if old.zone != node.zone {
-                    what.push(format!("zone {}", node.zone));
+                    attributes.push(format!("zone {}", node.zone));
                 }
                 if (&old.quic, &old.http) != (&node.quic, &node.http) {
-                    what.push("addresses changed".to_owned());
+                    attributes.push("addresses changed".to_owned());
                 }
-                words.push(format!("{}: {}", node.name, what.join(", ")));
+                descriptions.push(format!("{}: {}", node.name, attributes.join(", ")));
             }
             Some(_) => {}
         }
     }
-    // Some dead nodes are not in the previous layout, because it had already removed them. The
-    // change to that layout was still in progress.
-    let dead = earlier.filter(|old| after.dead.contains(&old.id));
-    let dead: BTreeMap<NodeId, &str> = dead.map(|old| (old.id, old.name.as_str())).collect();
+    // A dead node is absent from the previous layout if that layout had already removed it, but the
+    // change was still in progress.
+    let dead: BTreeMap<NodeId, &str> = earlier
+        .filter(|old| after.dead.contains(&old.id))
+        .map(|old| (old.id, old.name.as_str()))
+        .collect();
     for old in &before.nodes {
-        let is_there = after.nodes.iter().any(|node| node.id == old.id);
-        if !is_there && !dead.contains_key(&old.id) {
-            left.push(&*old.name);
+        let is_still_member = after.nodes.iter().any(|node| node.id == old.id);
+        if !is_still_member && !dead.contains_key(&old.id) {
+            departed.push(&*old.name);
         }
     }
-    words.extend(say(joined, "joined"));
-    words.extend(say(left, "left"));
-    words.extend(say(dead.into_values().collect(), "was declared dead"));
+    descriptions.extend(describe_nodes(joined, "joined"));
+    descriptions.extend(describe_nodes(departed, "left"));
+    descriptions.extend(describe_nodes(
+        dead.into_values().collect(),
+        "was declared dead",
+    ));
     if after.feature_level > before.feature_level {
-        words.push(format!("feature level {}", after.feature_level));
+        descriptions.push(format!("feature level {}", after.feature_level));
     }
-    words
+    descriptions
 }

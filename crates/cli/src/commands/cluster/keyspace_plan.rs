@@ -27,40 +27,47 @@ pub(super) struct KeyspacePlan {
     /// change in progress adds none.
     #[serde(skip)]
     adds_replicas: bool,
-    /// The warnings about data residency: which regions get the data of this set, or purge it.
+    /// Data residency warnings: the regions that receive or purge this keyspace's data.
     #[serde(skip)]
     residency: Vec<Warning>,
-    /// The other warnings about this set.
+    /// All other warnings about this keyspace.
     #[serde(skip)]
     warnings: Vec<Warning>,
 }
 
 impl LayoutTransition<'_> {
-    /// The keyspaces that are altered, or that gain or lose a region.
+    /// Returns the keyspaces that are altered, or that gain or lose a region.
     pub(super) fn changed_keyspaces(&self) -> Vec<&NamedKeyspace> {
-        let is_changed = |named: &&NamedKeyspace| {
-            let copies = |l: &Layout| RegionReplicaCounts::new(&l.replication(&named.keyspace), l);
-            let (before, after) = (copies(self.known.live.newest()), copies(self.next));
-            self.is_altered(&named.keyspace) || before.regions() != after.regions()
-        };
-        let sets = self.known.keyspaces.iter();
-        let sets = sets.filter(|named| !named.keyspace.is_of_cluster());
-        sets.filter(is_changed).collect()
+        self.known
+            .keyspaces
+            .iter()
+            .filter(|named| {
+                !named.keyspace.is_system_keyspace() && self.is_changed(&named.keyspace)
+            })
+            .collect()
     }
 
-    fn is_altered(&self, set: &Keyspace) -> bool {
-        self.alterations.iter().any(|one| one.keyspace == *set)
+    fn is_changed(&self, keyspace: &Keyspace) -> bool {
+        let before = replica_counts(keyspace, self.known.live.newest());
+        let after = replica_counts(keyspace, self.next);
+        self.is_altered(keyspace) || before.regions() != after.regions()
     }
 
-    /// The effect on a keyspace. `buckets` has all buckets of the cluster.
+    fn is_altered(&self, keyspace: &Keyspace) -> bool {
+        self.alterations
+            .iter()
+            .any(|change| change.keyspace == *keyspace)
+    }
+
+    /// Computes the effect on one keyspace. `buckets` lists all buckets in the cluster.
     pub(super) fn plan(
         &self,
         named: &NamedKeyspace,
         buckets: &[BucketDescription],
     ) -> KeyspacePlan {
         let moves = KeyspaceDiff::new(&named.keyspace, &self.known.live, self.next, self.status);
-        let counts = |l: &Layout| RegionReplicaCounts::new(&l.replication(&named.keyspace), l).0;
-        let (stored, wanted) = (counts(&self.known.live.current), counts(self.next));
+        let stored = replica_counts(&named.keyspace, &self.known.live.current).0;
+        let wanted = replica_counts(&named.keyspace, self.next).0;
         let mut plan = KeyspacePlan {
             before: KeyspaceDescription::new(named, self.known.live.newest(), buckets),
             after: KeyspaceDescription::new(named, self.next, buckets),
@@ -73,27 +80,35 @@ impl LayoutTransition<'_> {
             warnings: Vec::new(),
         };
         plan.residency = [
-            plan.added_regions(self.next, &moves),
-            plan.removed_regions(self.next),
+            plan.added_region_warnings(self.next, &moves),
+            plan.removed_region_warnings(self.next),
         ]
         .concat();
         let mut warnings = Vec::new();
         if self.is_altered(&named.keyspace)
-            && let Some(why) = impossible_quorum(&named.keyspace, self.next, buckets)
+            && let Some(reason) = impossible_quorum(&named.keyspace, self.next, buckets)
         {
             warnings.push(Warning::new(
                 WarningCode::QuorumExceedsReplicas,
-                format!("Quorum exceeds the replica count: {why}."),
+                format!("Quorum exceeds the replica count: {reason}."),
             ));
         }
-        warnings.extend(buckets.iter().filter_map(|one| plan.lost_overlap(one)));
-        warnings.extend(plan.single_copy());
-        warnings.extend(plan.moved_home());
-        warnings.extend(plan.needed_regions());
-        warnings.extend(plan.joint_quorums(self.next));
+        warnings.extend(
+            buckets
+                .iter()
+                .filter_map(|bucket| plan.lost_overlap_warning(bucket)),
+        );
+        warnings.extend(plan.single_replica_warning());
+        warnings.extend(plan.home_change_warning());
+        warnings.extend(plan.required_region_warning());
+        warnings.extend(plan.joint_quorum_warning(self.next));
         plan.warnings = warnings;
         plan
     }
+}
+
+fn replica_counts(keyspace: &Keyspace, layout: &Layout) -> RegionReplicaCounts {
+    RegionReplicaCounts::new(&layout.replication(keyspace), layout)
 }
 
 impl KeyspacePlan {
@@ -102,7 +117,7 @@ impl KeyspacePlan {
         &self.after.buckets
     }
 
-    /// The replication before and after, the buckets and the sizes.
+    /// Returns three output lines: the replication change, the buckets, and the data volume.
     pub(super) fn lines(&self) -> [String; 3] {
         [
             format!(
@@ -131,13 +146,15 @@ impl KeyspacePlan {
         }
     }
 
-    /// Warns if the read and write quorums of a bucket overlap now, and not after the change.
-    fn lost_overlap(&self, bucket: &BucketDescription) -> Option<Warning> {
+    /// Warns if a bucket's read and write quorums overlap now, but will not after the change.
+    fn lost_overlap_warning(&self, bucket: &BucketDescription) -> Option<Warning> {
         let (r, w): (Quorum, Quorum) = (bucket.r.parse().ok()?, bucket.w.parse().ok()?);
-        let (before, after) = (&self.before.replicas, &self.after.replicas);
-        // `last_regions` warns about a keyspace without copies.
-        let is_lost = after.total() > 0 && overlap(r, w, before) && !overlap(r, w, after);
-        // `effects_on_clients` warns about local quorums, once for the whole set.
+        let before = &self.before.replicas;
+        let after = &self.after.replicas;
+        // `last_region_losses` already warns about a keyspace without replicas.
+        let is_lost =
+            after.total() > 0 && quorums_overlap(r, w, before) && !quorums_overlap(r, w, after);
+        // `effects_on_clients` already warns about local quorums, once per keyspace.
         let is_local = matches!((r, w), (Quorum::Local, Quorum::Local));
         let remedy = if self.after.replicas.regions().len() > 1 {
             Quorum::Majority
@@ -158,8 +175,8 @@ impl KeyspacePlan {
         })
     }
 
-    /// Warns if the keyspace goes down to one copy in total.
-    fn single_copy(&self) -> Option<Warning> {
+    /// Warns if the keyspace is reduced to a single replica.
+    fn single_replica_warning(&self) -> Option<Warning> {
         let locks = if self.after.consistency.is_linearizable() {
             " and may grant a lock twice"
         } else {
@@ -177,13 +194,12 @@ impl KeyspacePlan {
         })
     }
 
-    /// Says what goes to each region that the keyspace gains.
-    fn added_regions(&self, next: &Layout, moves: &KeyspaceDiff) -> Vec<Warning> {
-        let (name, mut warnings) = (&self.after.name, Vec::new());
-        let (before, after) = (
-            self.before.replicas.regions(),
-            self.after.replicas.regions(),
-        );
+    /// Returns a warning for each added region, describing the data that is copied to it.
+    fn added_region_warnings(&self, next: &Layout, moves: &KeyspaceDiff) -> Vec<Warning> {
+        let name = &self.after.name;
+        let mut warnings = Vec::new();
+        let before = self.before.replicas.regions();
+        let after = self.after.replicas.regions();
         for region in after.iter().filter(|region| !before.contains(region)) {
             let nodes = next.nodes().iter().filter(|node| node.region == *region);
             let bytes: u64 = nodes.map(|node| moves.bytes_gained_by(node.id)).sum();
@@ -194,7 +210,7 @@ impl KeyspacePlan {
             );
             let mut others = after.clone();
             others.retain(|other| other != region);
-            // Otherwise the operator has asked for this region.
+            // Suggest excluding the region only if the operator did not request it explicitly.
             if self.before.replication.covers(region) && !others.is_empty() {
                 message += &format!(
                     " To exclude this region, run `quorate keyspace alter {name} --regions {}`.",
@@ -206,12 +222,11 @@ impl KeyspacePlan {
         warnings
     }
 
-    /// The effects of an added region on clients. Each text follows "In keyspace NAME,".
+    /// Describes how an added region affects clients. Each message completes "In keyspace NAME,
+    /// ...".
     fn effects_on_clients(&self) -> Vec<(WarningCode, String)> {
-        let (before, after) = (
-            self.before.replicas.regions(),
-            self.after.replicas.regions(),
-        );
+        let before = self.before.replicas.regions();
+        let after = self.after.replicas.regions();
         if after.len() < 2 || after.iter().all(|region| before.contains(region)) {
             return Vec::new();
         }
@@ -231,24 +246,26 @@ impl KeyspacePlan {
         effects
     }
 
-    /// Names each region that leaves the keyspace, but stays in the cluster.
-    fn removed_regions(&self, next: &Layout) -> Vec<Warning> {
+    /// Returns a warning for each region that is removed from the keyspace but remains in the
+    /// cluster.
+    fn removed_region_warnings(&self, next: &Layout) -> Vec<Warning> {
         let mut regions = self.before.replicas.regions();
         regions.retain(|r| next.machines(r) > 0 && !self.after.replication.covers(r));
         let name = &self.after.name;
-        let say = |region: &str| {
-            Warning::new(
+        let mut warnings = Vec::new();
+        for region in regions {
+            warnings.push(Warning::new(
                 WarningCode::ReplicationRegionRemoved,
                 format!(
                     "Region {region} will be removed from keyspace {name}, and its replicas \
                      purged."
                 ),
-            )
-        };
-        regions.into_iter().map(say).collect()
+            ));
+        }
+        warnings
     }
 
-    fn moved_home(&self) -> Option<Warning> {
+    fn home_change_warning(&self) -> Option<Warning> {
         let from = self.before.replication.home.as_ref()?;
         let to = self.after.replication.home.as_ref()?;
         (from != to).then(|| {
@@ -263,9 +280,10 @@ impl KeyspacePlan {
         })
     }
 
-    /// Warns if a linearizable set has several regions, but does not survive the loss of each.
-    fn needed_regions(&self) -> Option<Warning> {
-        let (name, text) = (&self.after.name, self.after.replicas.needed_regions_text()?);
+    /// Warns if a multi-region linearizable keyspace cannot tolerate the loss of some region.
+    fn required_region_warning(&self) -> Option<Warning> {
+        let name = &self.after.name;
+        let text = self.after.replicas.needed_regions_text()?;
         let is_linearizable = self.after.consistency.is_linearizable();
         is_linearizable.then(|| {
             Warning::new(
@@ -277,11 +295,9 @@ impl KeyspacePlan {
 
     /// Warns if the keyspace keeps none of its regions, so that joint quorums span the old and new
     /// ones.
-    fn joint_quorums(&self, next: &Layout) -> Option<Warning> {
-        let (before, after) = (
-            self.before.replicas.regions(),
-            self.after.replicas.regions(),
-        );
+    fn joint_quorum_warning(&self, next: &Layout) -> Option<Warning> {
+        let before = self.before.replicas.regions();
+        let after = self.after.replicas.regions();
         // Skip the warning if all old regions leave the cluster, because their nodes may be dead.
         let moves = before.iter().any(|region| next.machines(region) > 0) && !after.is_empty();
         (moves && before.iter().all(|region| !after.contains(region))).then(|| {
@@ -299,10 +315,13 @@ impl KeyspacePlan {
     }
 }
 
-/// The warnings about all sets. Those about data residency come first, and sets with the same
-/// effect on clients share a line.
+/// Returns the warnings for all keyspaces, with data residency warnings first. Keyspaces with the
+/// same effect on clients share one warning.
 pub(super) fn keyspace_warnings(plans: &[KeyspacePlan]) -> Vec<Warning> {
-    let mut warnings = Vec::from_iter(plans.iter().flat_map(|plan| plan.residency.clone()));
+    let mut warnings: Vec<_> = plans
+        .iter()
+        .flat_map(|plan| plan.residency.clone())
+        .collect();
     warnings.extend(plans.iter().flat_map(|plan| plan.warnings.clone()));
     let mut effects = Vec::new();
     for plan in plans {
@@ -311,7 +330,7 @@ pub(super) fn keyspace_warnings(plans: &[KeyspacePlan]) -> Vec<Warning> {
         }
     }
     for group in group_in_order(&effects, |(_, effect)| effect.clone()) {
-        let names = Vec::from_iter(group.iter().map(|(name, _)| name.clone()));
+        let names: Vec<_> = group.iter().map(|(name, _)| name.clone()).collect();
         let (code, text) = &group[0].1;
         let message = format!("In {}, {text}", keyspaces_text(&names));
         warnings.push(Warning::new(*code, message));
@@ -322,7 +341,7 @@ pub(super) fn keyspace_warnings(plans: &[KeyspacePlan]) -> Vec<Warning> {
 /// The warnings that `apply` rejects unless each is overridden by its own flag: lost quorum overlap
 /// and insufficient disk space, if the change adds replicas.
 pub(super) fn replication_risks(plans: &[KeyspacePlan], disk_warnings: &[Warning]) -> Vec<Warning> {
-    let growing = Vec::from_iter(plans.iter().filter(|plan| plan.adds_replicas));
+    let growing: Vec<_> = plans.iter().filter(|plan| plan.adds_replicas).collect();
     if growing.is_empty() {
         return Vec::new();
     }
@@ -331,7 +350,7 @@ pub(super) fn replication_risks(plans: &[KeyspacePlan], disk_warnings: &[Warning
     overlaps.chain(disk_warnings).cloned().collect()
 }
 
-/// Names sets in a sentence: `keyspace a`, or `keyspaces a, b and c`.
+/// Formats keyspace names for a sentence: `keyspace a`, or `keyspaces a, b and c`.
 pub(super) fn keyspaces_text(names: &[String]) -> String {
     match names {
         [others @ .., last] if !others.is_empty() => {
@@ -341,20 +360,21 @@ pub(super) fn keyspaces_text(names: &[String]) -> String {
     }
 }
 
-/// Whether each read quorum has a replica in common with each write quorum.
-fn overlap(r: Quorum, w: Quorum, copies: &RegionReplicaCounts) -> bool {
-    let replicas: Vec<usize> = copies.0.values().copied().collect();
+/// Returns whether every read quorum intersects every write quorum.
+fn quorums_overlap(r: Quorum, w: Quorum, counts: &RegionReplicaCounts) -> bool {
+    let replicas: Vec<usize> = counts.0.values().copied().collect();
     r.overlaps(w, &replicas)
 }
 
-/// Why nodes refuse to alter a keyspace, if one of its buckets has a numeric quorum that the next
-/// layout can never meet. The text is a part of a sentence.
+/// Describes the first numeric bucket quorum that exceeds the keyspace's replica count in `next`.
+/// Nodes reject such an alteration. The result is a sentence fragment.
 pub(super) fn impossible_quorum(
-    set: &Keyspace,
+    keyspace: &Keyspace,
     next: &Layout,
     buckets: &[BucketDescription],
 ) -> Option<String> {
-    let (id, replicas) = (set.id(), next.primaries(Partition(0), set).len());
+    let id = keyspace.id();
+    let replicas = next.primaries(Partition(0), keyspace).len();
     for bucket in buckets.iter().filter(|bucket| bucket.keyspace_id == id) {
         for (property, text) in bucket.properties() {
             if ["r", "w", "pr", "pw", "dw"].contains(&property)
@@ -379,23 +399,25 @@ pub(super) mod tests {
     use super::*;
     use crate::commands::keyspace::tests::{bucket, shop};
 
-    /// Three nodes in each region.
+    /// Returns three nodes per region.
     pub(crate) fn nodes(regions: &[&str]) -> Vec<NodeSpec> {
-        let node = |(id, region): (u64, &str)| NodeSpec {
-            id: NodeId(id),
-            name: format!("node-{id}"),
-            region: region.to_owned(),
-            zone: format!("zone-{id}"),
-            weight: 1,
-            quic: format!("node-{id}:1"),
-            http: format!("node-{id}:2"),
-            machine: None,
-        };
         let regions = regions.iter().flat_map(|region| [*region; 3]);
-        (1..).zip(regions).map(node).collect()
+        (1_u64..)
+            .zip(regions)
+            .map(|(id, region)| NodeSpec {
+                id: NodeId(id),
+                name: format!("node-{id}"),
+                region: region.to_owned(),
+                zone: format!("zone-{id}"),
+                weight: 1,
+                quic: format!("node-{id}:1"),
+                http: format!("node-{id}:2"),
+                machine: None,
+            })
+            .collect()
     }
 
-    pub(crate) fn to(n: u8, regions: &[&str], home: &str) -> Replication {
+    pub(crate) fn replication_with(n: u8, regions: &[&str], home: &str) -> Replication {
         Replication {
             n,
             regions: Some(regions.iter().map(|name| (*name).to_owned()).collect()),
@@ -403,14 +425,15 @@ pub(super) mod tests {
         }
     }
 
-    /// The plan if `us` joins `eu`. The keyspace has 1 MiB, in a bucket with `r=2` and `w=2`.
+    /// Plans adding region `us` to a cluster in `eu`. The keyspace holds 1 MiB, in a bucket with
+    /// `r=2` and `w=2`.
     fn plan_of(named: NamedKeyspace, to: Option<Replication>) -> KeyspacePlan {
         let current = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
-        let set = named.keyspace.clone();
+        let keyspace = named.keyspace.clone();
         let report = NodeStatus {
             id: 1,
             keyspaces: vec![KeyspaceStatus {
-                keyspace: set.id(),
+                keyspace: keyspace.id(),
                 bytes: 1 << 20,
                 keyspace_purge: None,
                 recovering: Vec::new(),
@@ -418,7 +441,10 @@ pub(super) mod tests {
             }],
             ..NodeStatus::default()
         };
-        let alterations = Vec::from_iter(to.map(|to| ReplicationChange { keyspace: set, to }));
+        let alterations: Vec<_> = to
+            .map(|to| ReplicationChange { keyspace, to })
+            .into_iter()
+            .collect();
         let next = current.next_altered(nodes(&["eu", "us"]), &alterations);
         let buckets = [bucket("orders", &named, "2")];
         let known = NodeLayoutStatus {
@@ -446,19 +472,22 @@ pub(super) mod tests {
     fn plan_text(named: NamedKeyspace, to: Option<Replication>) -> String {
         let plan = plan_of(named, to);
         let lines = plan.lines().join("\n");
-        let warnings = Vec::from_iter(keyspace_warnings(&[plan]).iter().map(Warning::to_string));
+        let warnings: Vec<_> = keyspace_warnings(&[plan])
+            .iter()
+            .map(Warning::to_string)
+            .collect();
         [lines, warnings.join("\n")].join("\n")
     }
 
     #[track_caller]
-    fn assert_says(text: &str, parts: &[&str]) {
+    fn assert_contains_all(text: &str, parts: &[&str]) {
         for part in parts {
             assert!(text.contains(part), "{part} is missing in:\n{text}");
         }
     }
 
     #[test]
-    fn the_plan_says_what_an_added_region_means() {
+    fn plan_describes_the_effects_of_an_added_region() {
         let parts = [
             "region us: about 3.00 MiB (buckets: orders)",
             "`quorate keyspace alter shop --regions eu`",
@@ -469,8 +498,8 @@ pub(super) mod tests {
             "[stale_local_reads]: In keyspace shop,",
             "n=3 in eu (all regions, home eu) -> n=3 in eu,us (all regions, home eu)",
         ];
-        assert_says(&plan_text(shop(3), None), &parts);
-        let kept_out = plan_text(shop(3), Some(to(3, &["eu"], "eu")));
+        assert_contains_all(&plan_text(shop(3), None), &parts);
+        let kept_out = plan_text(shop(3), Some(replication_with(3, &["eu"], "eu")));
         assert!(kept_out.ends_with("0 B to free\n"), "{kept_out}");
     }
 
@@ -478,10 +507,10 @@ pub(super) mod tests {
     fn only_added_replicas_need_an_override() {
         let disks = [Warning::new(WarningCode::InsufficientDiskSpace, "Full.")];
         let risks = |to| replication_risks(&[plan_of(shop(3), to)], &disks);
-        let codes = Vec::from_iter(risks(None).iter().map(|risk| risk.code));
+        let codes: Vec<_> = risks(None).iter().map(|risk| risk.code).collect();
         assert_eq!(codes, [WarningCode::QuorumOverlapLost, disks[0].code]);
         for n in [2, 3] {
-            assert_eq!(risks(Some(to(n, &["eu"], "eu"))), []);
+            assert_eq!(risks(Some(replication_with(n, &["eu"], "eu"))), []);
         }
         assert_eq!(replication_risks(&[], &disks), []);
     }
@@ -494,17 +523,17 @@ pub(super) mod tests {
             "[quorum_exceeds_replicas]",
             "bucket 'orders' has r=2",
         ];
-        let text = plan_text(shop(3), Some(to(1, &["eu"], "eu")));
-        assert_says(&text, &parts);
+        let text = plan_text(shop(3), Some(replication_with(1, &["eu"], "eu")));
+        assert_contains_all(&text, &parts);
         assert!(!text.contains("--override-buckets"), "{text}");
     }
 
     #[test]
-    fn the_plan_names_a_new_home_and_the_regions_that_a_linearizable_set_needs() {
+    fn plan_warns_about_home_changes_and_required_regions() {
         let mut named = shop(3);
         named.keyspace.is_linearizable = true;
-        let text = plan_text(named, Some(to(3, &["eu", "us"], "us")));
-        assert_says(
+        let text = plan_text(named, Some(replication_with(3, &["eu", "us"], "us")));
+        assert_contains_all(
             &text,
             &[
                 "[home_region_changed]",
@@ -514,29 +543,32 @@ pub(super) mod tests {
         );
         assert!(!text.contains("Redis"), "{text}");
         assert!(!text.contains("[joint_quorums]"), "{text}");
-        let moved = plan_text(shop(3), Some(to(3, &["us"], "us")));
+        let moved = plan_text(shop(3), Some(replication_with(3, &["us"], "us")));
         let parts = [
             "Region eu will be removed from keyspace shop",
             "[joint_quorums]",
             "old regions (eu) and the new regions (us)",
         ];
-        assert_says(&moved, &parts);
+        assert_contains_all(&moved, &parts);
     }
 
     #[test]
-    fn the_plan_warns_of_a_single_copy() {
+    fn plan_warns_about_a_single_replica() {
         let mut named = shop(3);
-        let text = plan_text(named.clone(), Some(to(1, &["eu"], "eu")));
-        assert_says(&text, &["[single_replica]", "loses data."]);
-        let text = plan_text(named.clone(), Some(to(1, &["eu", "us"], "eu")));
+        let text = plan_text(named.clone(), Some(replication_with(1, &["eu"], "eu")));
+        assert_contains_all(&text, &["[single_replica]", "loses data."]);
+        let text = plan_text(
+            named.clone(),
+            Some(replication_with(1, &["eu", "us"], "eu")),
+        );
         assert!(!text.contains("[single_replica]"), "{text}");
         named.keyspace.is_linearizable = true;
-        let text = plan_text(named, Some(to(1, &["eu"], "eu")));
-        assert_says(&text, &["lock twice"]);
+        let text = plan_text(named, Some(replication_with(1, &["eu"], "eu")));
+        assert_contains_all(&text, &["lock twice"]);
     }
 
     #[test]
-    fn a_set_without_copies_gets_no_warning_about_quorums() {
+    fn keyspace_without_replicas_gets_no_quorum_warning() {
         let layout = Layout::first(ClusterId(1), LayoutSpec::new(1, nodes(&["eu"]))).unwrap();
         let named = shop(3);
         let mut plan = KeyspacePlan {
@@ -551,14 +583,14 @@ pub(super) mod tests {
         plan.after.replicas.0.clear();
         let mut orders = bucket("orders", &named, "local_quorum");
         orders.w = "all".to_owned();
-        assert_eq!(plan.lost_overlap(&orders), None);
+        assert_eq!(plan.lost_overlap_warning(&orders), None);
     }
 
     #[test]
-    fn quorums_of_regions_overlap_if_they_share_a_region() {
-        let copies = RegionReplicaCounts([("eu".to_owned(), 3), ("us".to_owned(), 3)].into());
-        assert!(overlap(Quorum::Local, Quorum::Each, &copies));
-        assert!(overlap(Quorum::Majority, Quorum::Each, &copies));
-        assert!(!overlap(Quorum::Local, Quorum::Local, &copies));
+    fn regional_quorums_overlap_if_they_share_a_region() {
+        let counts = RegionReplicaCounts([("eu".to_owned(), 3), ("us".to_owned(), 3)].into());
+        assert!(quorums_overlap(Quorum::Local, Quorum::Each, &counts));
+        assert!(quorums_overlap(Quorum::Majority, Quorum::Each, &counts));
+        assert!(!quorums_overlap(Quorum::Local, Quorum::Local, &counts));
     }
 }

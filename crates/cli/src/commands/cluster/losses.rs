@@ -1,11 +1,11 @@
-//! Calculates which data is lost with dead nodes.
+//! Calculates the data loss caused by removing dead nodes.
 
 use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
     ApplyLayoutRequest, ClusterStatus, KeyspaceCoverage, LayoutChange, LifecycleState,
-    NodeLayoutStatus, ProposedLayout, last_region_text,
+    NodeLayoutStatus, ProposedLayout, last_region_message,
 };
 use quorate_report::{MachineMap, Warning, WarningCode};
 use quorate_ring::{Layout, NodeId, PartitionLossCounts};
@@ -13,12 +13,13 @@ use quorate_ring::{Layout, NodeId, PartitionLossCounts};
 use crate::commands::bucket::all_buckets;
 use crate::failure::Failure;
 
-/// The losses caused by all dead nodes, in the worst case over all keyspaces and live layouts.
-/// The two numbers may come from different sets.
+/// Counts the partitions affected by all dead nodes, taking the worst case over all keyspaces and
+/// live layouts. The two counts may come from different keyspaces.
 pub(super) fn losses(known: &NodeLayoutStatus, apply: &ApplyLayoutRequest) -> PartitionLossCounts {
-    let (live, mut most) = (&known.live, PartitionLossCounts::default());
+    let live = &known.live;
+    let mut worst = PartitionLossCounts::default();
     if apply.dead.is_empty() {
-        return most;
+        return worst;
     }
     let earlier = live.changes.iter().flat_map(|change| &change.chosen.dead);
     let dead: BTreeSet<NodeId> = earlier.chain(&apply.dead).copied().collect();
@@ -27,11 +28,11 @@ pub(super) fn losses(known: &NodeLayoutStatus, apply: &ApplyLayoutRequest) -> Pa
             .all()
             .map(|layout| layout.losses(&named.keyspace, &dead))
         {
-            most.gone = most.gone.max(losses.gone);
-            most.uncertain = most.uncertain.max(losses.uncertain);
+            worst.gone = worst.gone.max(losses.gone);
+            worst.uncertain = worst.uncertain.max(losses.uncertain);
         }
     }
-    most
+    worst
 }
 
 /// The buckets that lose their last region with the next layout.
@@ -42,32 +43,35 @@ pub(super) struct DataLossReport {
     pub(super) leaving: Vec<String>,
 }
 
-pub(super) async fn last_regions(
+pub(super) async fn last_region_losses(
     client: &Client,
     known: &NodeLayoutStatus,
     next: &Layout,
     apply: &ApplyLayoutRequest,
 ) -> Result<DataLossReport, Failure> {
     let live = &known.live;
-    let keeps = |region: &str| next.regions().any(|kept| kept == region);
-    if live.all().flat_map(Layout::regions).all(keeps) {
+    let mut regions = live.all().flat_map(Layout::regions);
+    if regions.all(|region| next.regions().any(|kept| kept == region)) {
         return Ok(DataLossReport::default());
     }
-    let mut then = live.clone();
-    then.changes.push(LayoutChange::new(ProposedLayout {
+    let mut with_change = live.clone();
+    with_change.changes.push(LayoutChange::new(ProposedLayout {
         layout: next.clone(),
         dead: apply.dead.clone(),
     }));
-    let (mut warnings, mut leaving) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut leaving = Vec::new();
     for bucket in all_buckets(client).await? {
-        let mut sets = known.keyspaces.iter().map(|named| &named.keyspace);
-        let Some(set) = sets.find(|set| set.id() == bucket.keyspace_id) else {
+        let mut keyspaces = known.keyspaces.iter().map(|named| &named.keyspace);
+        let Some(keyspace) = keyspaces.find(|keyspace| keyspace.id() == bucket.keyspace_id) else {
             continue;
         };
         let name = bucket.name;
-        match then.coverage(set) {
+        match with_change.coverage(keyspace) {
             KeyspaceCoverage::LastRegionRetiring => leaving.push(name),
-            KeyspaceCoverage::NoReplicas if live.coverage(set) != KeyspaceCoverage::NoReplicas => {
+            KeyspaceCoverage::NoReplicas
+                if live.coverage(keyspace) != KeyspaceCoverage::NoReplicas =>
+            {
                 warnings.push(Warning::new(
                     WarningCode::BucketDataLoss,
                     format!(
@@ -85,7 +89,7 @@ pub(super) async fn last_regions(
             format!(
                 "The change will be rejected: {}. Use --override-buckets --accept-loss to drop \
                  these buckets (not supported in the default keyspace).",
-                last_region_text(&leaving)
+                last_region_message(&leaving)
             ),
         ));
     }
@@ -109,16 +113,18 @@ pub(super) fn forced_change_warnings(
         .collect()
 }
 
-/// Returns a warning if the removal of dead nodes has a majority only with unrecovered votes, which
-/// count only in a forced change.
+/// Warns if removing the dead nodes reaches a majority only with the votes of unrecovered nodes,
+/// which count only in a forced change.
 fn unrecovered_voters(
     current: &Layout,
     apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
 ) -> Option<Warning> {
     let is_unrecovered = |id: NodeId| {
-        let mut nodes = status.nodes.iter();
-        nodes.any(|node| node.id == id.0 && node.maintenance.state != LifecycleState::Active)
+        status
+            .nodes
+            .iter()
+            .any(|node| node.id == id.0 && node.maintenance.state != LifecycleState::Active)
     };
     let members = current.nodes();
     let remaining = members.iter().filter(|node| !apply.dead.contains(&node.id));
@@ -127,7 +133,7 @@ fn unrecovered_voters(
     if apply.dead.is_empty() || unrecovered.is_empty() || voters.len() > members.len() / 2 {
         return None;
     }
-    let names = Vec::from_iter(unrecovered.iter().map(|node| node.name.as_str()));
+    let names: Vec<_> = unrecovered.iter().map(|node| node.name.as_str()).collect();
     Some(
         Warning::new(
             WarningCode::ForcedLayoutChange,
@@ -142,16 +148,21 @@ fn unrecovered_voters(
     )
 }
 
-/// Returns warnings about lost data, for the operator who is about to apply the layout.
+/// Returns the data loss warnings to show before the operator applies the layout.
 fn describe_losses(
     current: &Layout,
     apply: &ApplyLayoutRequest,
     losses: PartitionLossCounts,
 ) -> Vec<Warning> {
-    let dead = apply.dead.iter().filter_map(|id| current.node(*id));
-    let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();
+    let dead: Vec<&str> = apply
+        .dead
+        .iter()
+        .filter_map(|id| current.node(*id))
+        .map(|spec| spec.name.as_str())
+        .collect();
     let names = MachineMap::of(current.nodes()).names(&dead).join(", ");
-    let (partitions, mut warnings) = (current.partitions(), Vec::new());
+    let partitions = current.partitions();
+    let mut warnings = Vec::new();
     if losses.gone > 0 {
         warnings.push(Warning::new(
             WarningCode::PartitionDataLoss,

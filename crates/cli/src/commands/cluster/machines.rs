@@ -1,4 +1,4 @@
-//! Lets the commands of this module treat all nodes of a machine as one.
+//! Helpers that let the `cluster` commands treat all nodes on a machine as one unit.
 
 use std::time::Duration;
 
@@ -8,37 +8,37 @@ use quorate_protocol::{LiveLayouts, NodeLayoutStatus};
 use quorate_report::{MachineMap, StagedChange, Warning, WarningCode, group_in_order};
 use quorate_ring::NodeSpec;
 
-/// How long a node that is to join may take to respond.
+/// The timeout for probing a joining node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
 const PROBES_MAX: usize = 16;
 
-/// Each node of the live layouts once. The nodes of the newest layout come first.
+/// Returns the distinct nodes of all live layouts, starting with those of the newest layout.
 pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {
     let all = live.all().rev().flat_map(|layout| layout.nodes());
     let versions = group_in_order(all, |node| node.id);
     versions.iter().map(|node| node[0].clone()).collect()
 }
 
-/// The node with this name, or else all nodes of the machine with this name.
-pub(super) fn named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> {
+/// Returns the node with this name or, if there is none, all nodes on the machine with this name.
+pub(super) fn nodes_named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> {
     match nodes.iter().find(|node| node.name == name) {
         Some(node) => vec![node],
         None => nodes.iter().filter(|n| n.machine_name() == name).collect(),
     }
 }
 
-/// Like [`named`]. A machine may have the name of its first node. That name does not mean the other
-/// nodes of the machine once this node has left.
-pub(super) fn named_now<'a>(
+/// Like [`nodes_named`], but the name of a former node never resolves to a machine. A machine can
+/// be named after its first node, and that name must not select the others once the node has left.
+pub(super) fn current_nodes_named<'a>(
     known: &NodeLayoutStatus,
     nodes: &'a [NodeSpec],
     name: &str,
 ) -> Vec<&'a NodeSpec> {
     let mut past = known.history.iter().flat_map(|layout| &layout.nodes);
     let was_node = past.any(|node| node.name == name);
-    let mut found = named(nodes, name);
+    let mut found = nodes_named(nodes, name);
     found.retain(|node| !was_node || node.name == name);
     found
 }
@@ -63,7 +63,7 @@ pub(super) async fn probe_joining<'a>(
     outcomes.filter_map(std::future::ready).collect().await
 }
 
-/// A line for each change. The same change of all nodes of a machine is one line.
+/// Returns one line per change. A change that applies to all nodes on a machine gets a single line.
 pub(super) fn describe<'a>(
     members: &'a [NodeSpec],
     changes: impl Iterator<Item = (&'a String, &'a StagedChange)> + Clone,

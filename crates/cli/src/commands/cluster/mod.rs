@@ -83,7 +83,7 @@ impl ClusterAdminArgs {
     }
 }
 
-/// All nodes of the live layouts, and the nodes that are staged to join.
+/// Returns all nodes in the live layouts, plus those staged to join.
 pub(crate) async fn all_nodes(client: &Client) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let mut nodes = machines::live_nodes(&known.live);

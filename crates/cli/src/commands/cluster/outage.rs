@@ -1,4 +1,4 @@
-//! The errors of topology commands while too few nodes are available.
+//! Error reporting for topology commands when too few nodes are available.
 
 use quorate_client::{Client, Error};
 use quorate_protocol::{ApplyLayoutRequest, Rejection};
@@ -7,8 +7,8 @@ use quorate_report::down_nodes_hint;
 use crate::failure::Failure;
 use crate::hints::STATUS_HINT;
 
-/// The failure of a request for the staged changes. Without a quorum, it names the command that
-/// does not need them.
+/// Converts an error from reading the staged changes. If the quorum is unavailable, the hint
+/// suggests a command that works without staging.
 pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
     let facts = match &error {
         Error::Rejected {
@@ -18,7 +18,7 @@ pub(super) async fn staging_failure(client: &Client, error: Error) -> Failure {
             ..
         } => format!("{needed} replicas required, {responded} reachable"),
         Error::QuorumTimeout { timeout, .. } => timeout.to_string(),
-        _ => return Failure::of_request(&error),
+        _ => return Failure::from_client_error(&error),
     };
     let hint = match (client.status().await, client.layouts().await) {
         (Ok(status), Ok(known)) => down_nodes_hint(&status, &known.live),
@@ -36,5 +36,5 @@ pub(super) async fn apply_layout(
     apply: ApplyLayoutRequest,
 ) -> Result<u64, Failure> {
     let applied = client.apply_layout(apply).await;
-    applied.map_err(|error| Failure::of_request(&error))
+    applied.map_err(|error| Failure::from_client_error(&error))
 }

@@ -10,15 +10,15 @@ use quorate_report::{
     LayoutPlan, MachineMap, NodePlan, Warning, WarningCode, apply_staged, group_in_order, host_of,
     is_loopback,
 };
-use quorate_ring::{Layout, LayoutError, NodeId, NodeSpec};
+use quorate_ring::{Layout, LayoutError, NodeId};
 use serde::Serialize;
 
-use super::cleanups::unfinished_cleanups;
-use super::disk_space::insufficient_space;
+use super::cleanups::pending_cleanup_warnings;
+use super::disk_space::disk_space_warning;
 use super::keyspace_plan::{
     KeyspacePlan, LayoutTransition, keyspace_warnings, keyspaces_text, replication_risks,
 };
-use super::losses::{forced_change_warnings, last_regions, losses};
+use super::losses::{forced_change_warnings, last_region_losses, losses};
 use super::machines::{describe, probe_joining};
 use super::recovery::is_recovery;
 use super::replica_counts::{ACCEPT_FEWER_REPLICAS, fewer_replicas};
@@ -54,7 +54,7 @@ impl PlanArgs {
         self.direct.resolve_names(&self.cluster)?;
         let planned = runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            planned(&client, &self.direct).await
+            build_plan(&client, &self.direct).await
         });
         let (planned, ..) = planned?;
         match format {
@@ -74,18 +74,17 @@ pub(super) struct StagedPlan {
     /// A hash of the staged changes and of the affected buckets. `apply` uses it to reject changes
     /// that the user has not seen.
     pub(super) plan: String,
-    /// The number of partitions that lose all replicas with the dead nodes, and the number of those
-    /// that lose a majority of their replicas.
+    /// The number of partitions that lose all their replicas to dead nodes.
     partitions_lost: u32,
+    /// The number of partitions that lose a majority of their replicas.
     partitions_at_risk: u32,
     /// All warnings about the change.
     warnings: Vec<Warning>,
-    /// The warnings about keyspaces. They are the first of all warnings, and `apply` repeats
-    /// them.
+    /// The keyspace warnings. They come first in `warnings`, and `apply` prints them again.
     #[serde(skip)]
     pub(super) keyspace_warnings: Vec<Warning>,
-    /// The warnings about problems that would keep the change from finishing. If there are any,
-    /// `apply` needs `--force`.
+    /// Warnings about problems that would stall the change. If there are any, `apply` requires
+    /// `--force`.
     pub(super) blockers: Vec<Warning>,
     /// The warnings for which `apply` needs an `--accept-*` flag.
     #[serde(skip)]
@@ -93,31 +92,32 @@ pub(super) struct StagedPlan {
     /// The buckets that block the change, because they lose their last region.
     #[serde(skip)]
     pub(super) leaving_buckets: Vec<String>,
-    /// The changes in words, grouped by machine.
+    /// Human-readable descriptions of the changes, grouped by machine.
     #[serde(skip)]
     summary: Vec<String>,
     /// The arguments of the command that applies the plan.
     #[serde(skip)]
     apply_args: String,
-    /// Whether the changes were given as arguments, and are not staged.
+    /// Whether the changes were passed as arguments instead of being staged.
     #[serde(skip)]
     is_direct: bool,
 }
 
-/// Computes the next layout on another thread. That may take seconds, and the client's connections
-/// need this thread meanwhile.
+/// Computes the next layout on a blocking thread. This can take seconds, during which the runtime
+/// thread must keep serving the client's connections.
 pub(super) async fn next_layout(
     current: &Layout,
     apply: &ApplyLayoutRequest,
 ) -> Result<Layout, LayoutError> {
-    let (current, apply) = (current.clone(), apply.clone());
+    let current = current.clone();
+    let apply = apply.clone();
     tokio::task::spawn_blocking(move || current.next_altered(apply.nodes, &apply.alterations))
         .await
         .unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
 /// Reads the staged changes and calculates their effect.
-pub(super) async fn planned(
+pub(super) async fn build_plan(
     client: &Client,
     direct: &DirectChangeArgs,
 ) -> Result<(StagedPlan, StagedChanges, ApplyLayoutRequest), Failure> {
@@ -127,7 +127,8 @@ pub(super) async fn planned(
         None => StagedChanges::read(client).await?,
     };
     let status = client.status().await.map_err(Failure::new)?;
-    let (mut warnings, mut blockers) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut blockers = Vec::new();
     let current = known.live.newest().clone();
     if !known.live.changes.is_empty() {
         warnings.push(Warning::new(
@@ -149,8 +150,7 @@ pub(super) async fn planned(
     let mut apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
     let is_recovery = is_recovery(current.nodes(), &apply);
     let reverted = revert_stranded_keyspaces(&known, &mut apply);
-    let next = next_layout(&current, &apply).await;
-    let next = next.map_err(|error| {
+    let next = next_layout(&current, &apply).await.map_err(|error| {
         Failure::new(format!(
             "staged changes produce an invalid layout: {error}; discard changes with `quorate \
              cluster revert`"
@@ -159,11 +159,14 @@ pub(super) async fn planned(
     warnings.extend(node_warnings(&current, &next, &apply));
     warnings.extend(region_warnings(&current, &next, &known.keyspaces));
     let effect = LayoutPlan::new(&known, &next, &staged.changes, &status);
-    warnings.extend(too_few_partitions(&effect.nodes, next.partitions()));
-    let nodes = effect.nodes.iter();
-    let disk_warnings = Vec::from_iter(nodes.filter_map(|node| insufficient_space(node, &status)));
+    warnings.extend(partition_count_warning(&effect.nodes, next.partitions()));
+    let disk_warnings: Vec<_> = effect
+        .nodes
+        .iter()
+        .filter_map(|node| disk_space_warning(node, &status))
+        .collect();
     warnings.extend(disk_warnings.iter().cloned());
-    let last_regions = last_regions(client, &known, &next, &apply).await?;
+    let last_regions = last_region_losses(client, &known, &next, &apply).await?;
     warnings.extend(last_regions.warnings);
     let transition = LayoutTransition {
         known: &known,
@@ -172,18 +175,18 @@ pub(super) async fn planned(
         status: &status,
     };
     let keyspaces = keyspace_plans(client, &transition).await?;
-    // Neither new buckets nor replication risks may delay a recovery from node loss.
+    // Neither newly created buckets nor replication risks may delay recovery from node loss.
     let checked: &[KeyspacePlan] = if is_recovery { &[] } else { &keyspaces };
     let reductions = fewer_replicas(&known, &next);
     let keyspace_warnings = [
         reverted,
         keyspace_warnings(&keyspaces),
-        too_few_machines(&next, &known.keyspaces),
+        machine_count_warnings(&next, &known.keyspaces),
         reductions.clone(),
     ]
     .concat();
     let mut warnings = [keyspace_warnings.clone(), warnings].concat();
-    blockers.extend(missing_nodes(&known.live, &apply, &status));
+    blockers.extend(reachability_warnings(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for node in joining.clone() {
         generation::check_can_join(client, &known, node).await?;
@@ -206,14 +209,14 @@ pub(super) async fn planned(
             ));
         }
     }
-    blockers.extend(unfinished_cleanups(&known, &next, &status));
+    blockers.extend(pending_cleanup_warnings(&known, &next, &status));
     warnings.extend(blockers.iter().cloned());
     let losses = losses(&known, &apply);
     let forced = forced_change_warnings(&current, &apply, &status, losses);
     let mut risks = replication_risks(checked, &disk_warnings);
     let mut required_flag = String::new();
     if !forced.is_empty() {
-        // Accepting the loss of data includes the loss of replicas.
+        // `--accept-loss` implies accepting fewer replicas.
         required_flag = " --accept-loss".to_owned();
     } else if !reductions.is_empty() {
         required_flag = format!(" {ACCEPT_FEWER_REPLICAS}");
@@ -250,13 +253,16 @@ async fn keyspace_plans(
     client: &Client,
     transition: &LayoutTransition<'_>,
 ) -> Result<Vec<KeyspacePlan>, Failure> {
-    let sets = transition.changed_keyspaces();
-    // An operator who is limited to some buckets can change the nodes, but not list the buckets.
-    if sets.is_empty() {
+    let keyspaces = transition.changed_keyspaces();
+    // Avoid listing buckets needlessly: an operator restricted to some buckets may change the
+    // topology, but may not list buckets.
+    if keyspaces.is_empty() {
         return Ok(Vec::new());
     }
     let buckets = all_buckets(client).await?;
-    let plans = sets.into_iter().map(|set| transition.plan(set, &buckets));
+    let plans = keyspaces
+        .into_iter()
+        .map(|named| transition.plan(named, &buckets));
     Ok(plans.collect())
 }
 
@@ -267,28 +273,31 @@ fn plan_id(
 ) -> Result<String, Failure> {
     let parts = (apply.version, &apply.nodes, &apply.dead, &apply.alterations);
     let mut input = serde_json::to_vec(&parts).map_err(Failure::new)?;
-    let changed = BTreeSet::from_iter(keyspaces.iter().flat_map(KeyspacePlan::buckets));
-    for name in BTreeSet::from_iter(leaving_buckets)
-        .into_iter()
-        .chain(changed)
-    {
+    let changed: BTreeSet<_> = keyspaces.iter().flat_map(KeyspacePlan::buckets).collect();
+    let leaving: BTreeSet<_> = leaving_buckets.iter().collect();
+    for name in leaving.into_iter().chain(changed) {
         input.extend(serde_json::to_vec(name).map_err(Failure::new)?);
     }
     Ok(blake3::hash(&input).to_hex()[..8].to_owned())
 }
 
-/// Lists the nodes that the change would wait for, and reachable nodes that are declared dead.
-pub(super) fn missing_nodes(
+/// Warns about unreachable nodes that would block the change, and about reachable nodes that are
+/// declared dead.
+pub(super) fn reachability_warnings(
     live: &LiveLayouts,
     apply: &ApplyLayoutRequest,
     status: &ClusterStatus,
 ) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    let responses = |id: NodeId| status.nodes.iter().any(|node| node.id == id.0);
-    let all = live.all().flat_map(Layout::nodes).map(|spec| spec.id);
-    let all: BTreeSet<NodeId> = all.filter(|id| !live.is_dead(*id)).collect();
+    let all: BTreeSet<NodeId> = live
+        .all()
+        .flat_map(Layout::nodes)
+        .map(|spec| spec.id)
+        .filter(|id| !live.is_dead(*id))
+        .collect();
     for spec in all.into_iter().filter_map(|id| live.node(id)) {
-        if !responses(spec.id) && !apply.dead.contains(&spec.id) {
+        let is_reachable = status.nodes.iter().any(|node| node.id == spec.id.0);
+        if !is_reachable && !apply.dead.contains(&spec.id) {
             warnings.push(Warning::for_node(
                 WarningCode::NodeDown,
                 &spec.name,
@@ -299,7 +308,7 @@ pub(super) fn missing_nodes(
                 ),
             ));
         }
-        if responses(spec.id) && apply.dead.contains(&spec.id) {
+        if is_reachable && apply.dead.contains(&spec.id) {
             warnings.push(Warning::for_node(
                 WarningCode::DeadNodeReachable,
                 &spec.name,
@@ -314,8 +323,8 @@ pub(super) fn missing_nodes(
     warnings
 }
 
-/// Warns if one partition is more than a tenth of the data of some node.
-fn too_few_partitions(nodes: &[NodePlan], partitions: u16) -> Option<Warning> {
+/// Warns if a single partition makes up more than a tenth of some node's data.
+fn partition_count_warning(nodes: &[NodePlan], partitions: u16) -> Option<Warning> {
     let holding = nodes.iter().filter(|node| node.partitions_after > 0);
     let regions: BTreeSet<&String> = holding.map(|node| &node.region).collect();
     let node = nodes
@@ -352,15 +361,17 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
             ));
         }
     }
-    let is_new = |n: &&NodeSpec| current.node(n.id).is_none() && !is_loopback(&n.quic);
-    for node in next.nodes().iter().filter(is_new) {
-        let mut others = next.nodes().iter();
-        let other = others.find(|other| {
+    for node in next.nodes() {
+        if current.node(node.id).is_some() || is_loopback(&node.quic) {
+            continue;
+        }
+        let other = next.nodes().iter().find(|other| {
             host_of(&other.quic) == host_of(&node.quic)
                 && other.machine_name() != node.machine_name()
         });
         if let Some(other) = other {
-            let (name, machine) = (&node.name, other.machine_name());
+            let name = &node.name;
+            let machine = other.machine_name();
             warnings.push(Warning::for_node(
                 WarningCode::SharedHost,
                 name,
@@ -375,14 +386,17 @@ fn node_warnings(current: &Layout, next: &Layout, apply: &ApplyLayoutRequest) ->
     warnings
 }
 
-/// The name and `n` of each keyspace that has copies in a region.
+/// Returns the name and replication factor of each keyspace that replicates to a region.
 fn keyspaces_in<'a>(
     region: &str,
     layout: &Layout,
-    sets: &'a [NamedKeyspace],
+    keyspaces: &'a [NamedKeyspace],
 ) -> Vec<(&'a str, usize)> {
     let mut found = Vec::new();
-    for named in sets.iter().filter(|named| !named.keyspace.is_of_cluster()) {
+    for named in keyspaces
+        .iter()
+        .filter(|named| !named.keyspace.is_system_keyspace())
+    {
         let replication = layout.replication(&named.keyspace);
         if replication.covers(region) {
             found.push((named.name.as_str(), usize::from(replication.n)));
@@ -391,16 +405,19 @@ fn keyspaces_in<'a>(
     found
 }
 
-/// Warns about regions that have fewer machines than the `n` of a keyspace.
-fn too_few_machines(next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
+/// Warns about regions that have fewer machines than a keyspace's replication factor.
+fn machine_count_warnings(next: &Layout, keyspaces: &[NamedKeyspace]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for region in next.regions() {
         let count = next.machines(region);
-        let here = keyspaces_in(region, next, sets);
-        let short = here.iter().filter(|(_, n)| *n > count);
-        let short = Vec::from_iter(short.map(|(name, n)| format!("{name} (n={n})")));
-        if !short.is_empty() {
-            let (machines, copies) = if count == 1 {
+        let in_region = keyspaces_in(region, next, keyspaces);
+        let under_replicated: Vec<_> = in_region
+            .iter()
+            .filter(|(_, n)| *n > count)
+            .map(|(name, n)| format!("{name} (n={n})"))
+            .collect();
+        if !under_replicated.is_empty() {
+            let (machines, replicas) = if count == 1 {
                 ("machine", "replica")
             } else {
                 ("machines", "replicas")
@@ -409,8 +426,8 @@ fn too_few_machines(next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
                 WarningCode::TooFewMachines,
                 format!(
                     "Too few machines in region {region}: {count} {machines} can hold only \
-                     {count} {copies} of {}.",
-                    keyspaces_text(&short)
+                     {count} {replicas} of {}.",
+                    keyspaces_text(&under_replicated)
                 ),
             ));
         }
@@ -418,25 +435,25 @@ fn too_few_machines(next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
     warnings
 }
 
-/// Warns about regions that have too few zones for their copies, or no data, or no nodes.
-fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> Vec<Warning> {
+/// Warns about regions that will have fewer zones than replicas, no data, or no nodes.
+fn region_warnings(current: &Layout, next: &Layout, keyspaces: &[NamedKeyspace]) -> Vec<Warning> {
     let mut warnings = Vec::new();
     for region in next.regions() {
         let nodes = next.nodes().iter().filter(|n| n.region == region);
         let zones: BTreeSet<&str> = nodes.map(|n| n.zone.as_str()).collect();
-        let here = keyspaces_in(region, next, sets);
-        let Some((name, copies)) = here.into_iter().max_by_key(|(_, n)| *n) else {
+        let in_region = keyspaces_in(region, next, keyspaces);
+        let Some((name, replicas)) = in_region.into_iter().max_by_key(|(_, n)| *n) else {
             warnings.push(Warning::new(
                 WarningCode::RegionUnused,
                 format!("Region {region} will store no data: no keyspace replicates to it."),
             ));
             continue;
         };
-        if zones.len() < copies && copies <= next.machines(region) {
+        if zones.len() < replicas && replicas <= next.machines(region) {
             warnings.push(Warning::new(
                 WarningCode::TooFewZones,
                 format!(
-                    "Too few zones in region {region}: {} for keyspace {name} with n={copies}. \
+                    "Too few zones in region {region}: {} for keyspace {name} with n={replicas}. \
                      Some replicas will share a zone.",
                     zones.len()
                 ),
@@ -454,7 +471,7 @@ fn region_warnings(current: &Layout, next: &Layout, sets: &[NamedKeyspace]) -> V
     warnings
 }
 
-/// The effect on each node, or the sums for each machine.
+/// Renders the plan with one row per node, or with totals per machine.
 fn table(nodes: &[NodePlan], by_machine: bool) -> String {
     let first = if by_machine { "MACHINE" } else { "NODE" };
     let mut table = output::table(&[
@@ -476,8 +493,8 @@ fn table(nodes: &[NodePlan], by_machine: bool) -> String {
         }
     };
     for group in group_in_order(nodes, |node| name(node)) {
-        let sum = |of: fn(&NodePlan) -> u32| -> u64 {
-            group.iter().map(|node| u64::from(of(node))).sum()
+        let sum = |field: fn(&NodePlan) -> u32| -> u64 {
+            group.iter().map(|node| u64::from(field(node))).sum()
         };
         let bytes: u64 = group.iter().map(|node| node.bytes_gained).sum();
         table.add_row([
@@ -513,9 +530,12 @@ impl StagedPlan {
         for line in &self.summary {
             output::line(line)?;
         }
-        for set in &self.keyspaces {
+        for keyspace in &self.keyspaces {
             output::line("")?;
-            set.lines().iter().try_for_each(|line| output::line(line))?;
+            keyspace
+                .lines()
+                .iter()
+                .try_for_each(|line| output::line(line))?;
         }
         Ok(())
     }

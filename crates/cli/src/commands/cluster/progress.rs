@@ -8,15 +8,15 @@ use quorate_client::Client;
 use quorate_report::{LayoutProgress, LayoutStage, MachineMap, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
-use super::refresh::record_change;
+use super::refresh::update_cluster_dir;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format, remark};
 use crate::runtime;
 
-/// How often the progress is read.
+/// How often the progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between two lines of output if there is no terminal.
+/// The interval between progress lines when standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Show the progress of a layout change
@@ -77,18 +77,18 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
     output::lines(&table.trim_fmt())?;
     output::warnings(&progress.stalls())?;
     show_keyspace_purges(progress)?;
-    let silent = progress.waits_for();
-    if silent.len() > 1 {
+    let unreachable = progress.waits_for();
+    if unreachable.len() > 1 {
         remark(&format!(
             "Restart the nodes or restore connectivity. For permanently lost nodes only, run: \
              quorate cluster declare-dead {}",
-            silent.join(" ")
+            unreachable.join(" ")
         ));
-    } else if !silent.is_empty() {
+    } else if !unreachable.is_empty() {
         remark(&format!(
             "Restart the node, with an empty data directory if its disk was lost. If the node \
              is permanently lost, run: quorate cluster declare-dead {}",
-            silent.join(" ")
+            unreachable.join(" ")
         ));
     } else if let Some(unfinished) = progress.describe_unfinished() {
         remark(&unfinished);
@@ -101,7 +101,7 @@ fn show_keyspace_purges(progress: &LayoutProgress) -> Result<(), Failure> {
     lines.iter().try_for_each(|line| output::line(line))
 }
 
-/// A one-line summary of the work that `follow` waits for.
+/// Returns a one-line summary of the work that `follow` is waiting for.
 fn describe_wait(progress: &LayoutProgress) -> String {
     let mut keyspace_purges = progress
         .keyspace_purges
@@ -115,14 +115,14 @@ fn describe_wait(progress: &LayoutProgress) -> String {
     }
 }
 
-/// The table rows: one per machine, unless its nodes differ in their role in the change or in
-/// reachability.
+/// Returns one table row per machine, or one per node if a machine's nodes differ in reachability
+/// or in their role in the change.
 fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     let machines = MachineMap::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let row = |group: &[&NodeProgress]| {
-        let names = Vec::from_iter(group.iter().map(|node| &*node.name));
-        let sum = |of: fn(&NodeProgress) -> Option<u64>| {
-            let sum: Option<u64> = group.iter().copied().map(of).sum();
+        let names: Vec<_> = group.iter().map(|node| &*node.name).collect();
+        let sum = |field: fn(&NodeProgress) -> Option<u64>| {
+            let sum: Option<u64> = group.iter().copied().map(field).sum();
             sum.map_or_else(|| "-".to_owned(), |sum| sum.to_string())
         };
         let is_bootstrapped = group.iter().all(|node| node.bootstrapped);
@@ -148,31 +148,32 @@ fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
     rows
 }
 
-/// Shows the progress until this layout version, or a later one, is in force, and all regions have
-/// purged the keyspaces that they have left.
+/// Shows the progress until this layout version or a later one is active, and all regions have
+/// purged the keyspaces that they no longer replicate.
 pub(super) async fn follow(
     cluster: &ClusterArgs,
     client: &Client,
     version: u64,
     format: Format,
 ) -> Result<(), Failure> {
-    let began = Instant::now();
+    let started = Instant::now();
     let bar = std::io::stderr().is_terminal().then(|| {
-        let style = ProgressStyle::with_template("{bar:30} {msg}");
-        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        let style = ProgressStyle::with_template("{bar:30} {msg}")
+            .unwrap_or_else(|_| ProgressStyle::default_bar());
         ProgressBar::new(1).with_style(style)
     });
     let mut last_line = Instant::now();
-    let mut lost_since: Option<Instant> = None;
+    let mut failing_since: Option<Instant> = None;
     loop {
         match read_progress(client).await {
             Ok(progress) => {
-                lost_since = None;
+                failing_since = None;
                 // The responding node may not know the new version yet.
                 let is_known = progress.version >= version;
-                let is_over = matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
+                let is_complete =
+                    matches!(progress.stage, LayoutStage::Done | LayoutStage::Dropping);
                 if is_known
-                    && is_over
+                    && is_complete
                     && progress
                         .keyspace_purges
                         .iter()
@@ -181,14 +182,14 @@ pub(super) async fn follow(
                     if let Some(bar) = &bar {
                         bar.finish_and_clear();
                     }
-                    record_change(cluster, client, progress.version).await;
+                    update_cluster_dir(cluster, client, progress.version).await;
                     if format == Format::Json {
                         return output::json(&progress);
                     }
                     output::line(&format!(
                         "Layout version {} is active (waited {:.0} s).",
                         progress.version,
-                        began.elapsed().as_secs_f64()
+                        started.elapsed().as_secs_f64()
                     ))?;
                     return show_keyspace_purges(&progress);
                 }
@@ -205,16 +206,16 @@ pub(super) async fn follow(
                     None => {}
                 }
             }
-            // A single failure is ignored, because nodes start and stop during a layout change.
+            // Tolerate transient failures, because nodes start and stop during a layout change.
             Err(failure) => {
-                if lost_since.is_none() {
+                if failing_since.is_none() {
                     let line = format!("    failed to fetch progress, retrying: {failure}");
                     match &bar {
                         Some(bar) => bar.suspend(|| remark(&line)),
                         None => remark(&line),
                     }
                 }
-                let since = *lost_since.get_or_insert_with(Instant::now);
+                let since = *failing_since.get_or_insert_with(Instant::now);
                 if since.elapsed() > Duration::from_secs(30) {
                     return Err(failure);
                 }

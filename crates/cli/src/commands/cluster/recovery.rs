@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use quorate_protocol::ApplyLayoutRequest;
 use quorate_ring::NodeSpec;
 
-/// Whether `apply` removes dead nodes, alters no keyspace, and adds regions only to replace those
-/// that are removed with the dead nodes.
+/// Returns whether `apply` is a recovery: it removes dead nodes, alters no keyspace, and adds
+/// regions only to replace those lost with the dead nodes.
 pub(super) fn is_recovery(current: &[NodeSpec], apply: &ApplyLayoutRequest) -> bool {
-    let (before, after) = (regions(current), regions(&apply.nodes));
+    let before = regions(current);
+    let after = regions(&apply.nodes);
     let failed = regions(current.iter().filter(|node| apply.dead.contains(&node.id)));
     let added = after.difference(&before).count();
     let lost = failed.difference(&after).count();

@@ -20,7 +20,7 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
 
-/// How long a node may take to respond. A stopped node costs this time.
+/// The per-node response timeout. A stopped node delays the command by this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of concurrent connections. Each one costs a socket, a handshake and two layouts.
 const CONNECTIONS_MAX: usize = 64;
@@ -48,7 +48,7 @@ struct NodeRefreshResult {
     state: &'static str,
     /// `None` if the node was not contacted.
     reachable: Option<bool>,
-    /// The name of the node's configuration, if the directory has it.
+    /// The name of the node's configuration file, if the cluster directory contains one.
     config: Option<String>,
 }
 
@@ -100,20 +100,20 @@ impl RefreshArgs {
     }
 }
 
-/// The directory of this client configuration, if `quorate init` has created it.
+/// Returns the directory containing this client.toml, if it was created by `quorate init`.
 fn cluster_dir(config: &Path) -> Option<PathBuf> {
     let dir = std::path::absolute(config).ok()?.parent()?.to_owned();
-    let has = |name| dir.join(name).exists();
-    (has("layout.json") && has("client.toml")).then_some(dir)
+    let is_cluster_dir = dir.join("layout.json").exists() && dir.join("client.toml").exists();
+    is_cluster_dir.then_some(dir)
 }
 
-/// The name of the file in `dir` that configures this node or its machine.
-fn config_of(dir: &Path, node: &NodeSpec) -> Option<String> {
+/// Returns the name of the configuration file in `dir` for this node or its machine.
+fn config_file_name(dir: &Path, node: &NodeSpec) -> Option<String> {
     let names = [&*node.name, node.machine_name()].map(|name| format!("{name}.toml"));
     names.into_iter().find(|name| dir.join(name).exists())
 }
 
-/// Returns the latest layout version, and all nodes that the directory or the cluster knows.
+/// Returns the latest layout version, and all nodes known to the directory or the cluster.
 async fn refresh(
     dir: &Path,
     config: &ClientConfig,
@@ -122,12 +122,18 @@ async fn refresh(
     let mut membership = Membership::update(dir, &[]).map_err(Failure::new)?;
     let mut queried = BTreeSet::new();
     let mut responses = Vec::new();
-    // A response may name further members.
+    // Repeat until no new address appears, because a response can reveal further members.
     loop {
-        let candidates = enrolled.iter().filter(|n| !membership.is_removed(n.id));
-        let candidates = candidates.filter(|node| config_of(dir, node).is_some());
-        let addresses = candidates.chain(&membership.members).map(|node| &node.quic);
-        let mut addresses = Vec::from_iter(addresses.chain(&config.endpoints).cloned());
+        let candidates = enrolled
+            .iter()
+            .filter(|n| !membership.is_removed(n.id))
+            .filter(|node| config_file_name(dir, node).is_some());
+        let mut addresses: Vec<_> = candidates
+            .chain(&membership.members)
+            .map(|node| &node.quic)
+            .chain(&config.endpoints)
+            .cloned()
+            .collect();
         addresses.retain(|address| queried.insert(address.clone()));
         if addresses.is_empty() {
             break;
@@ -157,7 +163,7 @@ async fn refresh(
             _ => "removed",
         };
         rows.push(NodeRefreshResult {
-            config: config_of(dir, &node),
+            config: config_file_name(dir, &node),
             reachable: (response.is_some() || queried.contains(&node.quic))
                 .then_some(response.is_some()),
             state,
@@ -167,7 +173,7 @@ async fn refresh(
     Ok((membership.version, rows))
 }
 
-/// `None` if the node is unreachable.
+/// Connects to a node and fetches its layouts. Returns `None` if the node is unreachable.
 async fn query(config: &ClientConfig, address: String) -> Result<Option<Response>, Failure> {
     let node = match timeout(
         RESPONSE_TIMEOUT,
@@ -179,12 +185,15 @@ async fn query(config: &ClientConfig, address: String) -> Result<Option<Response
         Ok(Err(Error::Unreachable { .. })) | Err(_) => return Ok(None),
         Ok(Err(error)) => return Err(Failure::new(error)),
     };
-    let layouts = timeout(RESPONSE_TIMEOUT, node.layouts()).await;
-    let layouts = layouts.ok().flatten();
+    let layouts = timeout(RESPONSE_TIMEOUT, node.layouts())
+        .await
+        .ok()
+        .flatten();
     Ok(Some(Response { node, layouts }))
 }
 
-/// Whether a removed node may still store hints. Those for former members go to other replicas.
+/// Returns whether a removed node may still store hints. Hints for former members are delivered to
+/// other replicas.
 async fn is_draining(node: &SingleNodeClient) -> bool {
     let Ok(Some(hints)) = timeout(RESPONSE_TIMEOUT, node.hints()).await else {
         return true;
@@ -192,9 +201,10 @@ async fn is_draining(node: &SingleNodeClient) -> bool {
     !hints.is_empty()
 }
 
-/// Updates the cluster's directory, if the command uses its client.toml, once the cluster reports
-/// this layout version or a later one. A failure is only printed, because the change has succeeded.
-pub(super) async fn record_change(cluster: &ClusterArgs, client: &Client, version: u64) {
+/// Waits until the cluster reports at least this layout version, then updates the cluster directory
+/// if the command uses its client.toml. Errors are only printed, because the layout change itself
+/// has succeeded.
+pub(super) async fn update_cluster_dir(cluster: &ClusterArgs, client: &Client, version: u64) {
     let Some(dir) = cluster.file().ok().and_then(|file| cluster_dir(&file)) else {
         return;
     };

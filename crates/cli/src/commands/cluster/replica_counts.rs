@@ -1,4 +1,4 @@
-//! Detects layout changes that leave too few machines for the replicas that a keyspace has now.
+//! Detects layout changes that leave too few machines for a keyspace's current replica count.
 
 use quorate_protocol::{NamedKeyspace, NodeLayoutStatus};
 use quorate_report::{Warning, WarningCode, group_in_order};
@@ -17,7 +17,7 @@ pub(super) fn fewer_replicas(known: &NodeLayoutStatus, next: &Layout) -> Vec<War
         let machines = next.machines(region);
         let mut affected = Vec::new();
         for named in &known.keyspaces {
-            if named.keyspace.is_of_cluster() {
+            if named.keyspace.is_system_keyspace() {
                 continue;
             }
             // A change in progress may be undone, and a reduction in progress was already accepted.
@@ -48,7 +48,7 @@ pub(super) fn fewer_replicas(known: &NodeLayoutStatus, next: &Layout) -> Vec<War
     warnings
 }
 
-/// The actual number of replicas of a keyspace in a region.
+/// Returns a keyspace's effective replica count in a region.
 fn replicas(layout: &Layout, named: &NamedKeyspace, region: &str) -> usize {
     let replication = layout.replication(&named.keyspace);
     if !replication.covers(region) {

@@ -1,5 +1,5 @@
-//! `quorate cluster join`, `leave`, `replace`, `weight`, `relocate` and `revert`: they edit the
-//! staged changes.
+//! The commands that edit the staged changes: `quorate cluster join`, `leave`, `replace`, `weight`,
+//! `relocate` and `revert`.
 
 use std::path::PathBuf;
 
@@ -9,8 +9,8 @@ use quorate_report::{MachineMap, STAGED_KEYSPACE_PREFIX, StagedChange, Warning};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
-use super::machines::{describe, live_nodes, named, named_now, probe_joining};
-use super::staged::{StagedChanges, description_file, join, read_nodes};
+use super::machines::{current_nodes_named, describe, live_nodes, nodes_named, probe_joining};
+use super::staged::{StagedChanges, description_file, join_change, read_nodes};
 use crate::commands::generation;
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -50,7 +50,12 @@ impl JoinArgs {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             check_can_join(&client, &nodes).await?;
-            stage(&client, format, nodes.into_iter().map(join).collect()).await
+            stage(
+                &client,
+                format,
+                nodes.into_iter().map(join_change).collect(),
+            )
+            .await
         })
     }
 }
@@ -79,7 +84,7 @@ impl LeaveArgs {
                 nodes.extend(find_members(&client, name).await?);
             }
             let change = StagedChange::Leave { dead: self.dead };
-            stage(&client, format, for_each(nodes, &change)).await
+            stage(&client, format, same_change_for(nodes, &change)).await
         })
     }
 }
@@ -108,8 +113,8 @@ impl ReplaceArgs {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let old = find_members(&client, &self.old).await?;
-            // The new nodes get the same region, zone and weight, and therefore a similar share of
-            // the data. A node on an existing machine must stay in the zone of this machine.
+            // The new nodes inherit the region, zone and weight, and therefore a similar share of
+            // the data. A node on an existing machine must remain in that machine's zone.
             let known = client.layouts().await.map_err(Failure::new)?;
             let members = known.live.newest().nodes();
             for (node, old) in nodes.iter_mut().zip(old.iter().cycle()) {
@@ -117,7 +122,8 @@ impl ReplaceArgs {
                     .iter()
                     .all(|other| other.machine_name() != node.machine_name())
                 {
-                    (node.region, node.zone) = (old.region.clone(), old.zone.clone());
+                    node.region = old.region.clone();
+                    node.zone = old.zone.clone();
                 }
                 node.weight = old.weight;
                 if node.name == old.name {
@@ -130,8 +136,8 @@ impl ReplaceArgs {
             check_can_join(&client, &nodes).await?;
             // Stage the joins first. If staging fails halfway, no node leaves without a
             // replacement.
-            let leaves = for_each(old, &StagedChange::Leave { dead: self.dead });
-            let changes = nodes.into_iter().map(join).chain(leaves).collect();
+            let leaves = same_change_for(old, &StagedChange::Leave { dead: self.dead });
+            let changes = nodes.into_iter().map(join_change).chain(leaves).collect();
             stage(&client, format, changes).await
         })
     }
@@ -162,7 +168,7 @@ impl WeightArgs {
                 zone: None,
                 machine: None,
             };
-            stage(&client, format, for_each(nodes, &change)).await
+            stage(&client, format, same_change_for(nodes, &change)).await
         })
     }
 }
@@ -199,11 +205,10 @@ impl PlacementArgs {
             let client = self.cluster.connect().await?;
             let nodes = find_members(&client, &self.node).await?;
             let layout = client.layout();
-            let is_placed = |other: &&NodeSpec| match &self.machine {
+            let placed = layout.nodes().iter().filter(|other| match &self.machine {
                 Some(_) => nodes.iter().any(|node| node.id == other.id),
                 None => other.machine_name() == nodes[0].machine_name(),
-            };
-            let placed = layout.nodes().iter().filter(is_placed);
+            });
             let change = StagedChange::Set {
                 weight: None,
                 region: self.region.clone(),
@@ -238,7 +243,8 @@ impl RevertArgs {
             };
             let mut reverted = Vec::new();
             for name in names {
-                // With `is_all`, another operator may have removed or applied the change meanwhile.
+                // When reverting everything, tolerate a change that another operator has
+                // concurrently reverted or applied.
                 if StagedChanges::revert(&client, &name).await? {
                     reverted.push(name);
                 } else if !is_all {
@@ -258,34 +264,42 @@ impl RevertArgs {
     }
 }
 
-/// Replaces the names of machines and keyspaces by the names under which changes are staged.
+/// Resolves machine and keyspace names to the names under which their changes are staged.
 async fn staged_names(client: &Client, mut names: Vec<String>) -> Result<Vec<String>, Failure> {
     let staged = StagedChanges::names(client).await?;
     for name in &mut names {
-        let of_set = format!("{STAGED_KEYSPACE_PREFIX}{name}");
-        if !staged.contains(name) && staged.contains(&of_set) {
-            *name = of_set;
+        let keyspace_entry = format!("{STAGED_KEYSPACE_PREFIX}{name}");
+        if !staged.contains(name) && staged.contains(&keyspace_entry) {
+            *name = keyspace_entry;
         }
     }
-    // The changes are not read in this case, so that invalid ones can be removed.
+    // Return before parsing the staged changes, so that invalid ones can still be reverted.
     if names.iter().all(|name| staged.contains(name)) {
         return Ok(names);
     }
     let all = super::all_nodes(client).await?;
-    let expand = |name: String| {
-        let nodes = named(&all, &name).into_iter().map(|node| node.name.clone());
-        let nodes: Vec<String> = nodes.filter(|node| staged.contains(node)).collect();
-        if nodes.is_empty() { vec![name] } else { nodes }
-    };
-    Ok(names.into_iter().flat_map(expand).collect())
+    let mut expanded = Vec::new();
+    for name in names {
+        let nodes: Vec<String> = nodes_named(&all, &name)
+            .into_iter()
+            .map(|node| node.name.clone())
+            .filter(|node| staged.contains(node))
+            .collect();
+        if nodes.is_empty() {
+            expanded.push(name);
+        } else {
+            expanded.extend(nodes);
+        }
+    }
+    Ok(expanded)
 }
 
-fn for_each(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedChange)> {
+fn same_change_for(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedChange)> {
     let names = nodes.into_iter().map(|node| node.name);
     names.map(|name| (name, change.clone())).collect()
 }
 
-/// Checks that nodes can join. Prints a remark if they do not respond yet.
+/// Checks that the nodes can join, and prints a warning for those that are not reachable yet.
 async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     for node in nodes {
@@ -299,7 +313,7 @@ async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failu
     Ok(())
 }
 
-/// Checks that no other node has or had the id of a joining node, and that none has its name.
+/// Checks that a joining node's name is not in use, and that no other node has ever used its id.
 pub(super) fn check_is_new(known: &NodeLayoutStatus, node: &NodeSpec) -> Result<(), Failure> {
     let newest = known.live.newest();
     if let Some(other) = newest.node(node.id) {
@@ -325,12 +339,12 @@ pub(super) fn check_is_new(known: &NodeLayoutStatus, node: &NodeSpec) -> Result<
     Ok(())
 }
 
-/// Finds a node of the newest layout by its name, or all nodes of a machine. Returns at least one.
+/// Resolves a node or machine name to members of the newest layout. The result is never empty.
 async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
     let all = live_nodes(&known.live);
-    let found = named_now(&known, &all, name);
+    let found = current_nodes_named(&known, &all, name);
     if found.is_empty() {
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
         return Err(Failure::NotFound(format!(
@@ -338,8 +352,11 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
             MachineMap::of(newest.nodes()).names(&names).join(", ")
         )));
     }
-    let members = found.iter().filter_map(|node| newest.node(node.id));
-    let members: Vec<NodeSpec> = members.cloned().collect();
+    let members: Vec<NodeSpec> = found
+        .iter()
+        .filter_map(|node| newest.node(node.id))
+        .cloned()
+        .collect();
     if members.is_empty() {
         return Err(Failure::new(format!(
             "{name} is already leaving; if the node is permanently lost, run `quorate cluster \
@@ -358,7 +375,7 @@ async fn stage(
     stage_with(client, format, changes, false).await
 }
 
-/// Like [`stage`]. With `override_buckets`, the quorums of buckets do not block an alteration.
+/// Like [`stage`]. With `override_buckets`, bucket quorums do not block a keyspace alteration.
 pub(crate) async fn stage_with(
     client: &Client,
     format: Format,
@@ -383,8 +400,8 @@ pub(crate) async fn stage_with(
             for line in describe(known.live.newest().nodes(), changes) {
                 output::line(&format!("Staged: {line}."))?;
             }
-            for words in replaced {
-                output::line(&format!("    {words}"))?;
+            for description in replaced {
+                output::line(&format!("    {description}"))?;
             }
             output::remark(NEXT);
             Ok(())

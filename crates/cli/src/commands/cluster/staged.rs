@@ -1,9 +1,9 @@
 //! Staged topology changes. They are stored in the cluster itself, in its reserved bucket, so that
 //! every operator sees the same ones.
 //!
-//! There is one key for each node and each keyspace, so operators who stage changes of different
-//! ones do not conflict. A later change with the same key replaces the earlier one, or adds to it
-//! if both change settings. Staged changes have no effect until they are applied.
+//! Each node and each keyspace has its own key, so operators who stage unrelated changes do not
+//! conflict. A later change with the same key replaces the earlier one, or is merged with it if
+//! both change settings. Staged changes have no effect until they are applied.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
 use super::keyspace_plan::impossible_quorum;
-use super::machines::named_now;
+use super::machines::current_nodes_named;
 use super::outage::staging_failure;
 use super::plan::next_layout;
 use crate::commands::bucket::all_buckets;
@@ -48,7 +48,7 @@ impl DirectChangeArgs {
         Ok(())
     }
 
-    /// The changes that were given, if any.
+    /// Returns the changes passed as arguments, or `None` if there are none.
     pub(super) fn changes(
         &self,
         known: &NodeLayoutStatus,
@@ -56,7 +56,7 @@ impl DirectChangeArgs {
         let mut staged = StagedChanges::default();
         let leaving = self.leave.iter().map(|name| (name, false));
         for (name, dead) in leaving.chain(self.dead.iter().map(|name| (name, true))) {
-            let nodes = named_now(known, known.live.newest().nodes(), name);
+            let nodes = current_nodes_named(known, known.live.newest().nodes(), name);
             if nodes.is_empty() {
                 return Err(Failure::NotFound(format!(
                     "node or machine not found: {name}"
@@ -70,23 +70,25 @@ impl DirectChangeArgs {
         for path in &self.join {
             staged
                 .changes
-                .extend(read_nodes(path)?.into_iter().map(join));
+                .extend(read_nodes(path)?.into_iter().map(join_change));
         }
         Ok((!staged.changes.is_empty()).then_some(staged))
     }
 
-    /// The same changes as command-line arguments, with a space before each.
+    /// Formats the changes as command-line arguments, each preceded by a space.
     pub(super) fn describe(&self) -> String {
         let dead = self.dead.iter().map(|name| format!(" --dead {name}"));
         let leave = self.leave.iter().map(|name| format!(" --leave {name}"));
-        let join = self.join.iter();
-        let join = join.map(|path| format!(" --join {}", path.display()));
+        let join = self
+            .join
+            .iter()
+            .map(|path| format!(" --join {}", path.display()));
         dead.chain(leave).chain(join).collect()
     }
 }
 
-/// The change with which a node joins, and the node's name.
-pub(super) fn join(node: NodeSpec) -> (String, StagedChange) {
+/// Returns the staged change that adds `node`, paired with the node's name.
+pub(super) fn join_change(node: NodeSpec) -> (String, StagedChange) {
     (node.name.clone(), StagedChange::Join { node })
 }
 
@@ -110,10 +112,10 @@ pub(super) fn description_file(node: &Path, cluster: &ClusterArgs) -> Result<Pat
     })
 }
 
-/// Reads the description of a node, or those of all nodes of a machine. Returns at least one.
+/// Reads a node or machine description file. The result is never empty.
 pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
-    let text = std::fs::read_to_string(path);
-    let text = text.map_err(|error| Failure::io(format!("read {}", path.display()), &error))?;
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| Failure::io(format!("read {}", path.display()), &error))?;
     let nodes = match serde_json::from_str::<Vec<NodeSpec>>(&text) {
         Ok(nodes) if !nodes.is_empty() => Ok(nodes),
         _ => serde_json::from_str(&text).map(|node| vec![node]),
@@ -132,7 +134,7 @@ pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     Ok(nodes)
 }
 
-/// All staged changes, by the names of the nodes and keyspaces.
+/// All staged changes, keyed by node or keyspace name.
 #[derive(Debug, Default)]
 pub(super) struct StagedChanges {
     pub(super) changes: BTreeMap<String, StagedChange>,
@@ -157,10 +159,12 @@ impl StagedChanges {
     }
 
     /// Fails if an alteration is staged for a keyspace that no longer has buckets.
-    pub(super) fn check_keyspaces_exist(&self, sets: &[NamedKeyspace]) -> Result<(), Failure> {
+    pub(super) fn check_keyspaces_exist(&self, keyspaces: &[NamedKeyspace]) -> Result<(), Failure> {
         for (name, change) in &self.changes {
             if let StagedChange::Alter(alteration) = change
-                && !sets.iter().any(|named| named.keyspace == alteration.set)
+                && !keyspaces
+                    .iter()
+                    .any(|named| named.keyspace == alteration.set)
             {
                 let name = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(name);
                 return Err(Failure::new(format!(
@@ -172,7 +176,7 @@ impl StagedChanges {
         Ok(())
     }
 
-    /// The nodes that are staged to join.
+    /// Returns the nodes that are staged to join.
     pub(super) fn joining(self) -> impl Iterator<Item = NodeSpec> {
         self.changes
             .into_values()
@@ -182,8 +186,8 @@ impl StagedChanges {
             })
     }
 
-    /// Adds the change that was found for a node. Fails if it is not valid, or if there are
-    /// several.
+    /// Decodes and adds the staged change stored under `name`. Fails if it is invalid or has
+    /// conflicting siblings.
     fn insert(&mut self, name: String, found: Object) -> Result<(), Failure> {
         let argument = name.strip_prefix(STAGED_KEYSPACE_PREFIX).unwrap_or(&name);
         let mut changes = Vec::new();
@@ -211,9 +215,8 @@ impl StagedChanges {
         Ok(())
     }
 
-    /// Stages changes, if they result in a valid layout together with the changes that are staged
-    /// already. Returns the staged changes of these nodes, and descriptions of the changes that
-    /// they replaced.
+    /// Stages changes if, together with those already staged, they produce a valid layout. Returns
+    /// the resulting change for each name, and descriptions of the changes that were replaced.
     pub(super) async fn stage(
         client: &Client,
         current: &Layout,
@@ -239,22 +242,21 @@ impl StagedChanges {
             merged.push((name, change));
         }
         let apply = apply_staged(&staged.changes, current).map_err(Failure::new)?;
-        let next = next_layout(current, &apply).await;
-        let next = next.map_err(|error| {
+        let next = next_layout(current, &apply).await.map_err(|error| {
             Failure::new(format!("invalid layout: {error}; nothing was staged"))
         })?;
         for (_, change) in &merged {
             if !override_buckets && let StagedChange::Alter(alteration) = change {
                 let buckets = all_buckets(client).await?;
-                if let Some(why) = impossible_quorum(&alteration.set, &next, &buckets) {
+                if let Some(reason) = impossible_quorum(&alteration.set, &next, &buckets) {
                     return Err(Failure::new(format!(
-                        "{why} (nothing was staged); lower the quorum first, or use \
+                        "{reason} (nothing was staged); lower the quorum first, or use \
                          --override-buckets"
                     )));
                 }
             }
         }
-        for (at, (name, change)) in merged.iter().enumerate() {
+        for (index, (name, change)) in merged.iter().enumerate() {
             let json = serde_json::to_vec(change).map_err(Failure::new)?;
             let put = client
                 .bucket(BUCKET)
@@ -262,10 +264,10 @@ impl StagedChanges {
                 .content_type("application/json")
                 .w(Quorum::Majority)
                 .context(staged.contexts.get(name).cloned());
-            put.await.map_err(|error| match at {
-                0 => Failure::of_request(&error),
+            put.await.map_err(|error| match index {
+                0 => Failure::from_client_error(&error),
                 _ => Failure::new(format!(
-                    "staged {at} of {} changes, failed at '{name} {}': {error}; retry, or run \
+                    "staged {index} of {} changes, failed at '{name} {}': {error}; retry, or run \
                      `quorate cluster revert`",
                     merged.len(),
                     change.describe(),
@@ -280,7 +282,7 @@ impl StagedChanges {
         let client = &client.for_commands();
         let key = format!("{STAGED_PREFIX}{name}");
         let before = client.bucket(BUCKET).get(&key).r(Quorum::Majority).await;
-        let Some(found) = before.map_err(|error| Failure::of_request(&error))? else {
+        let Some(found) = before.map_err(|error| Failure::from_client_error(&error))? else {
             return Ok(false);
         };
         let delete = client
@@ -288,11 +290,13 @@ impl StagedChanges {
             .delete(&key)
             .context(found.context)
             .w(Quorum::Majority);
-        delete.await.map_err(|error| Failure::of_request(&error))?;
+        delete
+            .await
+            .map_err(|error| Failure::from_client_error(&error))?;
         Ok(true)
     }
 
-    /// The names of all staged changes, valid or not.
+    /// Returns the names of all staged changes, including invalid ones.
     pub(super) async fn names(client: &Client) -> Result<Vec<String>, Failure> {
         let client = &client.for_commands();
         let bucket = client.bucket(BUCKET);
@@ -309,8 +313,8 @@ impl StagedChanges {
         Ok(names.collect())
     }
 
-    /// Removes these changes from the staged ones, because they were applied. Changes that were
-    /// staged in the meantime stay.
+    /// Deletes these changes from the cluster after they were applied. Changes staged in the
+    /// meantime are preserved.
     pub(super) async fn remove_applied(self, client: &Client) -> Result<(), Failure> {
         let client = &client.for_commands();
         for (name, context) in self.contexts {
@@ -320,7 +324,9 @@ impl StagedChanges {
                 .delete(&key)
                 .context(context)
                 .w(Quorum::Majority);
-            delete.await.map_err(|error| Failure::of_request(&error))?;
+            delete
+                .await
+                .map_err(|error| Failure::from_client_error(&error))?;
         }
         Ok(())
     }
@@ -334,7 +340,7 @@ mod tests {
     use crate::commands::keyspace::tests::shop;
 
     #[test]
-    fn an_alteration_of_a_set_without_buckets_must_be_reverted() {
+    fn altering_a_keyspace_without_buckets_must_be_reverted() {
         let change = StagedChange::Alter(StagedKeyspaceChange {
             set: shop(3).keyspace,
             n: Some(2),

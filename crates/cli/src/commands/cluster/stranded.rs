@@ -1,4 +1,4 @@
-//! Reverts the move of a keyspace whose new regions have died.
+//! Reverts a keyspace move whose target regions have permanently failed.
 //!
 //! The operator often cannot stage that alteration, because staging needs a majority of the nodes.
 
@@ -11,8 +11,8 @@ use quorate_ring::{NodeSpec, Replication, ReplicationChange};
 use crate::commands::keyspace::description::regions_text;
 
 /// If `apply` declares nodes dead and leaves a keyspace without nodes, adds an alteration back to
-/// the latest live replication that has nodes. Returns a warning for each such set. Sets that
-/// `apply` already alters are left as they are.
+/// the latest live replication settings that still have nodes. Returns a warning for each such
+/// keyspace. Skips keyspaces that `apply` already alters.
 pub(super) fn revert_stranded_keyspaces(
     known: &NodeLayoutStatus,
     apply: &mut ApplyLayoutRequest,
@@ -22,13 +22,14 @@ pub(super) fn revert_stranded_keyspaces(
         return warnings;
     }
     for named in &known.keyspaces {
-        let has_nodes = |one: &Replication| apply.nodes.iter().any(|n| one.covers(&n.region));
+        let has_nodes =
+            |replication: &Replication| apply.nodes.iter().any(|n| replication.covers(&n.region));
         let present = known.live.newest().replication(&named.keyspace);
         if has_nodes(&present)
             || apply
                 .alterations
                 .iter()
-                .any(|one| one.keyspace == named.keyspace)
+                .any(|change| change.keyspace == named.keyspace)
         {
             continue;
         }
@@ -50,16 +51,14 @@ pub(super) fn revert_stranded_keyspaces(
                 regions_text(to.regions.as_deref())
             ),
         ));
-        let set = named.keyspace.clone();
-        apply
-            .alterations
-            .push(ReplicationChange { keyspace: set, to });
+        let keyspace = named.keyspace.clone();
+        apply.alterations.push(ReplicationChange { keyspace, to });
     }
     warnings
 }
 
-/// Makes an earlier replication a valid alteration on these nodes. An alteration cannot add a
-/// region without nodes, or raise `n` above the number of machines in a region.
+/// Adjusts earlier replication settings so that they form a valid alteration for these nodes. An
+/// alteration cannot add a region without nodes, or raise `n` above a region's machine count.
 fn fit_to_nodes(earlier: Replication, present_n: u8, nodes: &[NodeSpec]) -> Replication {
     let mut machines: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for node in nodes.iter().filter(|node| earlier.covers(&node.region)) {
@@ -82,15 +81,15 @@ fn fit_to_nodes(earlier: Replication, present_n: u8, nodes: &[NodeSpec]) -> Repl
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::cluster::keyspace_plan::tests::{nodes, to};
+    use crate::commands::cluster::keyspace_plan::tests::{nodes, replication_with};
 
     #[test]
     fn a_reverted_replication_fits_the_remaining_nodes() {
-        let earlier = to(5, &["asia", "eu"], "asia");
+        let earlier = replication_with(5, &["asia", "eu"], "asia");
         for (present_n, n) in [(2, 3), (4, 4), (7, 5)] {
             let expected = Replication {
                 home: None,
-                ..to(n, &["eu"], "eu")
+                ..replication_with(n, &["eu"], "eu")
             };
             let fitted = fit_to_nodes(earlier.clone(), present_n, &nodes(&["eu"]));
             assert_eq!(fitted, expected);

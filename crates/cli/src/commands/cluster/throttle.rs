@@ -11,8 +11,8 @@ use crate::options::ClusterArgs;
 use crate::output::{self, Format, human_bytes};
 use crate::runtime;
 
-/// How long the node that is asked for its setting may take to adopt the new one. Nodes send a new
-/// setting to each other at once, and repeat it within seconds if a message is lost.
+/// How long to wait for the queried node to adopt the new setting. Nodes propagate a new setting
+/// immediately, and resend it within seconds if a message is lost.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause rebalancing
@@ -39,38 +39,38 @@ pub(crate) struct ResumeArgs {
 
 impl PauseArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        set(&self.cluster, Some(0), format)
+        set_throttle(&self.cluster, Some(0), format)
     }
 }
 
 impl ResumeArgs {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        set(&self.cluster, self.bytes_per_second, format)
+        set_throttle(&self.cluster, self.bytes_per_second, format)
     }
 }
 
-fn set(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Result<(), Failure> {
+fn set_throttle(cluster: &ClusterArgs, bytes: Option<u64>, format: Format) -> Result<(), Failure> {
     let throttle = runtime::block_on(async {
         let client = cluster.connect().await?;
         let mut throttle = client
             .set_bootstrap_throttle(bytes)
             .await
             .map_err(Failure::new)?;
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let known = client.layouts().await.map_err(Failure::new)?.live.throttle;
             if known == throttle {
                 return Ok(known);
             }
-            // Another setting counts as newer, because the node that accepted this one did not know
-            // that setting yet. Set this one again, so that it becomes the newest.
+            // Another setting is ordered after ours, because the node that accepted ours had not
+            // seen it yet. Submit ours again, so that it becomes the newest.
             if known > throttle {
                 throttle = client
                     .set_bootstrap_throttle(bytes)
                     .await
                     .map_err(Failure::new)?;
             }
-            if began.elapsed() > TIMEOUT {
+            if started.elapsed() > TIMEOUT {
                 return Err(Failure::new(
                     "setting changed, but not yet applied on all nodes; check `quorate cluster \
                      progress`",

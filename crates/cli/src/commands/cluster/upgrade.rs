@@ -67,7 +67,7 @@ impl UpgradeArgs {
     }
 }
 
-/// The newest level that the nodes know. All of them must know it.
+/// Returns the highest feature level that any node supports. Fails unless all nodes support it.
 fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, Failure> {
     let mut nodes = Vec::new();
     for spec in newest.nodes() {
@@ -79,17 +79,23 @@ fn common_feature_level(newest: &Layout, status: &ClusterStatus) -> Result<u32, 
             ))
         })?);
     }
-    let level = nodes.iter().map(|node| node.max_feature_level).max();
-    let level = level.unwrap_or(newest.feature_level());
-    let is_new = |node: &&NodeStatus| node.max_feature_level == level;
-    let (new, old): (Vec<&NodeStatus>, Vec<&NodeStatus>) = nodes.into_iter().partition(is_new);
-    let old: Vec<&str> = old.iter().map(|node| &*node.name).collect();
-    match new.first().filter(|_| !old.is_empty()) {
-        None => Ok(level),
-        Some(new) => Err(Failure::new(format!(
+    let level = nodes
+        .iter()
+        .map(|node| node.max_feature_level)
+        .max()
+        .unwrap_or(newest.feature_level());
+    let (new, old): (Vec<&NodeStatus>, Vec<&NodeStatus>) = nodes
+        .into_iter()
+        .partition(|node| node.max_feature_level == level);
+    if let Some(upgraded) = new.first()
+        && !old.is_empty()
+    {
+        let names: Vec<&str> = old.iter().map(|node| &*node.name).collect();
+        return Err(Failure::new(format!(
             "an older version is still running on {}; install version {} and restart",
-            old.join(", "),
-            new.release
-        ))),
+            names.join(", "),
+            upgraded.release
+        )));
     }
+    Ok(level)
 }

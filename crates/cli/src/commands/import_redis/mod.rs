@@ -1,7 +1,7 @@
 //! `quorate import --from`: copies the databases of a running Redis or Valkey.
 //!
-//! One thread reads the source, and hands over batches of jobs. The main thread carries out one
-//! batch while the next one is read. So memory does not grow with the number of keys.
+//! A reader thread scans the source and produces batches of jobs. The main thread executes one
+//! batch while the next is being read, so memory use does not grow with the number of keys.
 
 mod read;
 mod report;
@@ -26,12 +26,12 @@ use crate::hints::error_message;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
 use crate::runtime;
-use read::{Reader, on_key};
+use read::{Reader, key_command};
 use report::{Outcome, Report};
 use source::{RedisSource, SourceDatabaseStats, TlsArgs};
 
-/// The arguments of other imports. Each option must name them, because the parser does not require
-/// `--from` beside them.
+/// The arguments that apply only to file imports. Each Redis option must list them as conflicts,
+/// because clap does not enforce `requires = "url"` when one of them is present.
 const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_invalid"];
 
 /// The options of an import from Redis.
@@ -65,20 +65,20 @@ pub(crate) struct RedisImportArgs {
     tls: TlsArgs,
 }
 
-/// The name of a key in its bucket, and what to do about it.
+/// A key's name in the target bucket, and the action to take for it.
 type KeyImportJob = (String, ImportAction);
 
 enum ImportAction {
-    /// Store this value, which has so many bytes.
+    /// Store this value. The second field is its size in bytes.
     Store(StoredCrdt, usize),
     Delete,
     /// The key has expired or was deleted since the scan found it.
     Gone,
-    /// The key does not fit, for this reason.
+    /// Skip the key, which Quorate cannot store for this reason.
     Skip(String),
 }
 
-/// The cluster, and how to write to it.
+/// The target cluster and the options for writing to it.
 #[derive(Clone)]
 struct ImportTarget {
     client: Client,
@@ -86,7 +86,7 @@ struct ImportTarget {
     timeout: Option<Duration>,
 }
 
-fn bucket_of(database: u32) -> String {
+fn bucket_name(database: u32) -> String {
     format!("redis-{database}")
 }
 
@@ -101,7 +101,7 @@ impl RedisImportArgs {
     ) -> Result<(), Failure> {
         let mut source = RedisSource::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
         let mut databases = source.databases()?;
-        let beyond = databases.split_off(&DATABASES.into());
+        let unsupported = databases.split_off(&DATABASES.into());
         if self.delete && databases.is_empty() {
             return Err(Failure::new(
                 "source has no keys: --delete would remove all data (nothing was written); \
@@ -122,28 +122,31 @@ impl RedisImportArgs {
             }
             let keys = databases.values().map(|database| database.keys).sum();
             let mut report = Report::start(format, keys, commands)?;
-            for (number, database) in beyond {
-                report.leave_out_database(number, database.keys)?;
+            for (number, database) in unsupported {
+                report.skip_database(number, database.keys)?;
             }
             // The receiver closes only after an error, which is reported instead.
             let (sender, batches) = mpsc::channel(1);
             let send = move |batch| sender.blocking_send(batch).map_err(|_| Failure::Reported);
-            let to_prune = target.clone().filter(|_| self.delete);
+            let to_prune = if self.delete { target.clone() } else { None };
             let reader = tokio::task::spawn_blocking(move || {
                 for &number in databases.keys() {
                     source.query::<()>(cmd("SELECT").arg(number))?;
-                    let take = |jobs| send((number, jobs));
-                    Reader::read_all(&mut source, number, value_bytes_max, take)?;
+                    Reader::read_all(&mut source, number, value_bytes_max, |jobs| {
+                        send((number, jobs))
+                    })?;
                 }
-                to_prune.map_or(Ok(()), |target| target.find_surplus(&mut source, send))
+                to_prune.map_or(Ok(()), |target| {
+                    target.find_keys_to_delete(&mut source, send)
+                })
             });
-            let written = carry_out(target.as_ref(), batches, &mut report).await;
+            let written = execute_jobs(target.as_ref(), batches, &mut report).await;
             let read = reader.await.map_err(Failure::new)?;
             report.finish(written.and(read))
         })
     }
 
-    /// Checks the buckets of all databases. Only then it creates the missing ones.
+    /// Validates the target buckets of all databases before creating any that are missing.
     async fn prepare(
         &self,
         client: &Client,
@@ -151,33 +154,37 @@ impl RedisImportArgs {
     ) -> Result<(), Failure> {
         let kind = BucketKind::Redis.name();
         let mut missing = Vec::new();
-        for name in databases.keys().copied().map(bucket_of) {
-            let failed = |error| Failure::new(format!("'{name}': {error}"));
+        for name in databases.keys().copied().map(bucket_name) {
+            let to_failure = |error| Failure::new(format!("'{name}': {error}"));
             let bucket = client.bucket(&name);
-            let shown = bucket.manage(BucketAction::Show).await.map_err(failed)?;
+            let description = bucket
+                .manage(BucketAction::Show)
+                .await
+                .map_err(to_failure)?;
             let first = bucket.keys().r(Quorum::Majority).limit(1);
-            let has_keys = !first.await.map_err(failed)?.is_empty();
-            let why = if shown.kind != kind && (shown.created || has_keys) {
+            let has_keys = !first.await.map_err(to_failure)?.is_empty();
+            let reason = if description.kind != kind && (description.created || has_keys) {
                 "not a Redis bucket; drop the bucket first"
             } else if has_keys && !self.overwrite {
                 "bucket is not empty; use --overwrite to replace keys that differ"
             } else {
-                let is_missing = shown.kind != kind || !shown.accepts_writes;
+                let is_missing = description.kind != kind || !description.accepts_writes;
                 missing.extend(is_missing.then_some(name));
                 continue;
             };
-            let why = format!("cannot import into bucket '{name}': {why}");
-            return Err(Failure::new(why));
+            let reason = format!("cannot import into bucket '{name}': {reason}");
+            return Err(Failure::new(reason));
         }
         for name in missing {
-            let created = create_bucket(client, &name, &[("kind".into(), kind.into())]).await;
-            let failed = |error| {
-                Failure::new(format!(
-                    "failed to create bucket '{name}': {}",
-                    error_message(&error)
-                ))
-            };
-            if let Some(remark) = created.map_err(failed)? {
+            let remark = create_bucket(client, &name, &[("kind".into(), kind.into())])
+                .await
+                .map_err(|error| {
+                    Failure::new(format!(
+                        "failed to create bucket '{name}': {}",
+                        error_message(&error)
+                    ))
+                })?;
+            if let Some(remark) = remark {
                 output::remark(&remark);
             }
         }
@@ -185,28 +192,31 @@ impl RedisImportArgs {
     }
 }
 
-/// Carries out all jobs. Without a target, it only counts them.
-async fn carry_out(
+/// Executes all jobs. Without a target (a dry run), only counts them.
+async fn execute_jobs(
     target: Option<&ImportTarget>,
     mut batches: mpsc::Receiver<(u32, Vec<KeyImportJob>)>,
     report: &mut Report,
 ) -> Result<(), Failure> {
-    while let Some((database, jobs)) = report.during(batches.recv()).await {
-        let bucket = &bucket_of(database);
-        let outcomes = stream::iter(jobs).map(async |(key, work)| {
-            let outcome = match (work, target) {
-                (ImportAction::Skip(why), _) => Ok(Outcome::LeftOut(why)),
-                (ImportAction::Store(stored, bytes), Some(target)) => {
-                    target.write(bucket, &key, Some(&stored), bytes).await
-                }
-                (ImportAction::Delete, Some(target)) => target.write(bucket, &key, None, 0).await,
-                (ImportAction::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
-                (ImportAction::Gone | ImportAction::Delete, _) => Ok(Outcome::Gone),
-            };
-            (key, outcome)
-        });
-        let mut outcomes = outcomes.buffer_unordered(IN_FLIGHT_MAX);
-        while let Some((key, outcome)) = report.during(outcomes.next()).await {
+    while let Some((database, jobs)) = report.await_with_progress(batches.recv()).await {
+        let bucket = &bucket_name(database);
+        let mut outcomes = stream::iter(jobs)
+            .map(async |(key, action)| {
+                let outcome = match (action, target) {
+                    (ImportAction::Skip(reason), _) => Ok(Outcome::LeftOut(reason)),
+                    (ImportAction::Store(stored, bytes), Some(target)) => {
+                        target.write(bucket, &key, Some(&stored), bytes).await
+                    }
+                    (ImportAction::Delete, Some(target)) => {
+                        target.write(bucket, &key, None, 0).await
+                    }
+                    (ImportAction::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
+                    (ImportAction::Gone | ImportAction::Delete, _) => Ok(Outcome::Gone),
+                };
+                (key, outcome)
+            })
+            .buffer_unordered(IN_FLIGHT_MAX);
+        while let Some((key, outcome)) = report.await_with_progress(outcomes.next()).await {
             report.count(database, &key, outcome?)?;
         }
     }
@@ -214,7 +224,7 @@ async fn carry_out(
 }
 
 impl ImportTarget {
-    /// Makes a key hold this value, or deletes it, with retries.
+    /// Overwrites a key with `stored`, or deletes it if `stored` is `None`, with retries.
     async fn write(
         &self,
         bucket: &str,
@@ -222,7 +232,9 @@ impl ImportTarget {
         stored: Option<&StoredCrdt>,
         bytes: usize,
     ) -> Result<Outcome, Failure> {
-        let (client, options, timeout) = (&self.client, self.options, self.timeout);
+        let client = &self.client;
+        let options = self.options;
+        let timeout = self.timeout;
         let mut retries = RetryState::default();
         loop {
             let error = match stored {
@@ -231,7 +243,7 @@ impl ImportTarget {
                         Ok(Ok(true)) => return Ok(Outcome::Stored(bytes)),
                         Ok(Ok(false)) => return Ok(Outcome::Unchanged(bytes)),
                         Ok(Err(error)) => error,
-                        Err(why) => return Ok(Outcome::LeftOut(why)),
+                        Err(reason) => return Ok(Outcome::LeftOut(reason)),
                     }
                 }
                 None => {
@@ -255,8 +267,9 @@ impl ImportTarget {
         }
     }
 
-    /// Sends a job for each key of the cluster that the source lacks. This function blocks.
-    fn find_surplus(
+    /// Sends a delete job for each key that exists in the cluster but not in the source. Blocks the
+    /// calling thread.
+    fn find_keys_to_delete(
         &self,
         source: &mut RedisSource,
         send: impl Fn((u32, Vec<KeyImportJob>)) -> Result<(), Failure>,
@@ -266,30 +279,36 @@ impl ImportTarget {
             if !source.includes(number) {
                 continue;
             }
-            let name = bucket_of(number);
-            let failed = |error| Failure::new(format!("failed to list bucket '{name}': {error}"));
+            let name = bucket_name(number);
+            let to_failure =
+                |error| Failure::new(format!("failed to list bucket '{name}': {error}"));
             let bucket = self.client.bucket(&name);
-            let shown = runtime.block_on(bucket.manage(BucketAction::Show));
-            if shown.map_err(failed)?.kind != BucketKind::Redis.name() {
+            let description = runtime.block_on(bucket.manage(BucketAction::Show));
+            if description.map_err(to_failure)?.kind != BucketKind::Redis.name() {
                 continue;
             }
             let has_database = source.select(number)?;
             let mut keys = bucket.keys().r(Quorum::Majority).timeout(self.timeout);
             let mut page = Vec::new();
-            while let Some(key) = runtime.block_on(keys.try_next()).map_err(failed)? {
+            while let Some(key) = runtime.block_on(keys.try_next()).map_err(to_failure)? {
                 page.push(key);
                 if !keys.is_page_end() {
                     continue;
                 }
-                let mut jobs =
-                    Vec::from_iter(page.drain(..).map(|key| (key, ImportAction::Delete)));
+                let mut jobs: Vec<_> = page
+                    .drain(..)
+                    .map(|key| (key, ImportAction::Delete))
+                    .collect();
                 if has_database {
                     let commands = jobs
                         .iter()
-                        .map(|(key, _)| on_key("EXISTS", &from_text(key)));
-                    let responses = source.query_all(commands)?.into_iter();
-                    let exists = responses.map(|response| source.parse::<bool>(response));
-                    let mut exists = exists.collect::<Result<Vec<_>, _>>()?.into_iter();
+                        .map(|(key, _)| key_command("EXISTS", &from_text(key)));
+                    let mut exists = source
+                        .query_all(commands)?
+                        .into_iter()
+                        .map(|response| source.parse::<bool>(response))
+                        .collect::<Result<Vec<_>, _>>()?
+                        .into_iter();
                     jobs.retain(|_| exists.next() == Some(false));
                 }
                 send((number, jobs))?;

@@ -1,7 +1,7 @@
 //! Scans a Redis database, and finds the keys that Quorate cannot store.
 //!
-//! Each step is one pipeline for all keys of a page. The first steps ask only for types and sizes,
-//! so that a value that is much too large is not transferred.
+//! Each step sends one pipeline for all keys in a `SCAN` page. Types and sizes are fetched first,
+//! so that a grossly oversized value is never transferred.
 
 use bytes::Bytes;
 use quorate_backup::StoredCrdt;
@@ -19,22 +19,23 @@ use crate::failure::Failure;
 /// How many keys one `SCAN` should return.
 const PAGE_KEYS: usize = 1_000;
 
-/// The size of the values that are read together, in bytes. A larger value is read alone.
+/// The maximum total size of the values in one batch, in bytes. A larger value is read alone.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The assumed value size in bytes, if the server does not report it.
 const UNKNOWN_BYTES: usize = 64 << 10;
 
-/// The server needs less memory for an item than this many bytes plus twice its size.
+/// An upper bound on Redis's per-item overhead: an item uses less memory than this plus twice its
+/// size.
 const ITEM_OVERHEAD_BYTES_MAX: usize = 256;
 
-/// How to read a type of value.
+/// The commands for reading one Redis data type.
 struct RedisTypeReader {
-    /// The response of `TYPE`.
+    /// The type name returned by `TYPE`.
     name: &'static str,
-    /// The command that returns the number of items, or the bytes of a string.
+    /// The command that returns the item count, or the length of a string.
     length: &'static str,
-    /// The command that returns all of the value, and its arguments after the key.
+    /// The command that returns the whole value, and the arguments that follow the key.
     read: (&'static str, &'static [&'static str]),
     /// Converts the elements of that reply to a value.
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
@@ -77,10 +78,10 @@ const TYPES: &[RedisTypeReader] = &[
     },
 ];
 
-/// A key that fits, as far as is known.
+/// A source key that has passed the compatibility checks so far.
 struct SourceKey {
     name: Vec<u8>,
-    of_type: &'static RedisTypeReader,
+    type_reader: &'static RedisTypeReader,
     /// The approximate size of its value.
     bytes: usize,
 }
@@ -88,14 +89,14 @@ struct SourceKey {
 /// Reads one database.
 pub(super) struct Reader<'a> {
     source: &'a mut RedisSource,
-    /// Its number.
+    /// The database number.
     database: u32,
     value_bytes_max: usize,
     /// Redis 6 has no `PEXPIRETIME`, and reports only the remaining TTL.
     has_absolute_times: bool,
     /// Some hosted servers reject `MEMORY USAGE`.
-    tells_memory: bool,
-    /// The jobs that were not yet handed over.
+    supports_memory_usage: bool,
+    /// The jobs for the next batch.
     jobs: Vec<KeyImportJob>,
 }
 
@@ -107,14 +108,15 @@ impl Reader<'_> {
         value_bytes_max: usize,
         mut take: impl FnMut(Vec<KeyImportJob>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        // Try with an empty key. An error would repeat the key, and must be UTF-8 for the library.
-        let tried = source.query_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
+        // Probe for command support with an empty key. An error reply would echo the key, and the
+        // `redis` crate requires errors to be UTF-8.
+        let probes = source.query_all([key_command("PEXPIRETIME", b""), memory_usage(b"")])?;
         let mut reader = Reader {
             source,
             database,
             value_bytes_max,
-            has_absolute_times: matches!(tried[..], [Response::Int(_), _]),
-            tells_memory: matches!(tried[..], [_, Response::Int(_) | Response::Nil]),
+            has_absolute_times: matches!(probes[..], [Response::Int(_), _]),
+            supports_memory_usage: matches!(probes[..], [_, Response::Int(_) | Response::Nil]),
             jobs: Vec::new(),
         };
         let mut cursor = 0_u64;
@@ -144,33 +146,34 @@ impl Reader<'_> {
         }
     }
 
-    fn add(&mut self, name: &[u8], work: ImportAction) {
-        self.jobs.push((to_text(name), work));
+    fn add(&mut self, name: &[u8], action: ImportAction) {
+        self.jobs.push((to_text(name), action));
     }
 
     fn fetch_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<SourceKey>, Failure> {
-        let commands = names.iter().map(|name| on_key("TYPE", name));
+        let commands = names.iter().map(|name| key_command("TYPE", name));
         let responses = self.source.query_all(commands)?;
         let mut keys = Vec::new();
         for (name, response) in names.into_iter().zip(responses) {
-            let named: String = self.source.parse(response)?;
-            match TYPES.iter().find(|known| known.name == named) {
-                _ if named == "none" => self.add(&name, ImportAction::Gone),
+            let type_name: String = self.source.parse(response)?;
+            match TYPES.iter().find(|known| known.name == type_name) {
+                _ if type_name == "none" => self.add(&name, ImportAction::Gone),
                 _ if to_text(&name).len() > KEY_BYTES_MAX => {
-                    let (size, half) = (name.len(), KEY_BYTES_MAX / 2 - 1);
-                    let why = format!(
+                    let size = name.len();
+                    let half = KEY_BYTES_MAX / 2 - 1;
+                    let reason = format!(
                         "key too long: {size} bytes (limit {KEY_BYTES_MAX}, or {half} if it is \
                          not UTF-8 or starts with \\x)"
                     );
-                    self.add(&name, ImportAction::Skip(why));
+                    self.add(&name, ImportAction::Skip(reason));
                 }
                 None => self.add(
                     &name,
-                    ImportAction::Skip(format!("unsupported type: {named}")),
+                    ImportAction::Skip(format!("unsupported type: {type_name}")),
                 ),
-                Some(of_type) => keys.push(SourceKey {
+                Some(type_reader) => keys.push(SourceKey {
                     name,
-                    of_type,
+                    type_reader,
                     bytes: 0,
                 }),
             }
@@ -178,38 +181,49 @@ impl Reader<'_> {
         Ok(keys)
     }
 
-    /// Counts items before it asks for bytes, because the server visits each item for that.
+    /// Estimates the value sizes and skips oversized keys. Checks item counts first, because
+    /// `MEMORY USAGE` visits every item.
     fn fetch_sizes(&mut self, keys: Vec<SourceKey>) -> Result<Vec<SourceKey>, Failure> {
-        let commands = keys.iter().map(|key| on_key(key.of_type.length, &key.name));
+        let commands = keys
+            .iter()
+            .map(|key| key_command(key.type_reader.length, &key.name));
         let responses = self.source.query_all(commands)?;
-        let (mut fitting, mut counted) = (Vec::new(), Vec::new());
+        let mut fitting = Vec::new();
+        let mut counted = Vec::new();
         for (mut key, response) in keys.into_iter().zip(responses) {
             // If the type has changed, reading the value will fail, too.
-            let length = number(&response).unwrap_or(0);
-            let checked = match key.of_type.name {
-                "string" => check("bytes", length, self.value_bytes_max),
-                _ => check("items", length, Limits::default().items_max),
+            let length = integer_reply(&response).unwrap_or(0);
+            let checked = match key.type_reader.name {
+                "string" => check_size("bytes", length, self.value_bytes_max),
+                _ => check_size("items", length, Limits::default().items_max),
             };
             match checked {
-                Err(why) => self.add(&key.name, ImportAction::Skip(why)),
-                Ok(()) if key.of_type.name == "string" => {
+                Err(reason) => self.add(&key.name, ImportAction::Skip(reason)),
+                Ok(()) if key.type_reader.name == "string" => {
                     key.bytes = length;
                     fitting.push(key);
                 }
                 Ok(()) => counted.push((key, length)),
             }
         }
-        let queries = counted.iter().filter(|_| self.tells_memory);
-        let queries = queries.map(|(key, _)| memory_usage(&key.name));
-        let responses = self.source.query_all(queries)?;
-        for (at, (mut key, items)) in counted.into_iter().enumerate() {
-            key.bytes = responses.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
-            let (used, max) = (key.bytes, self.value_bytes_max);
+        let responses = if self.supports_memory_usage {
+            let queries = counted.iter().map(|(key, _)| memory_usage(&key.name));
+            self.source.query_all(queries)?
+        } else {
+            Vec::new()
+        };
+        for (index, (mut key, items)) in counted.into_iter().enumerate() {
+            key.bytes = responses
+                .get(index)
+                .and_then(integer_reply)
+                .unwrap_or(UNKNOWN_BYTES);
+            let used = key.bytes;
+            let max = self.value_bytes_max;
             let overhead = items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES;
             let bytes_min = used.saturating_sub(overhead) / 2;
             if bytes_min > max {
-                let why = format!("value too large: {used} bytes in memory (limit {max})");
-                self.add(&key.name, ImportAction::Skip(why));
+                let reason = format!("value too large: {used} bytes in memory (limit {max})");
+                self.add(&key.name, ImportAction::Skip(reason));
             } else {
                 fitting.push(key);
             }
@@ -217,7 +231,7 @@ impl Reader<'_> {
         Ok(fitting)
     }
 
-    /// Reads each value in one transaction with its expiry time.
+    /// Reads each value and its expiry time in one transaction.
     fn fetch_values(&mut self, keys: &[SourceKey]) -> Result<(), Failure> {
         let (expiry, since_ms) = if self.has_absolute_times {
             ("PEXPIRETIME", 0)
@@ -225,12 +239,18 @@ impl Reader<'_> {
             ("PTTL", now_ms())
         };
         let mut responses = self.source.query_all(keys.iter().flat_map(|key| {
-            let (name, arguments) = key.of_type.read;
-            let mut read = on_key(name, &key.name);
+            let (name, arguments) = key.type_reader.read;
+            let mut read = key_command(name, &key.name);
             read.arg(arguments);
-            [cmd("MULTI"), read, on_key(expiry, &key.name), cmd("EXEC")]
+            [
+                cmd("MULTI"),
+                read,
+                key_command(expiry, &key.name),
+                cmd("EXEC"),
+            ]
         }))?;
-        // Clients may have given the first field an expiry time since the import began.
+        // Check again, because a client may have set the first hash field TTL since the import
+        // began.
         let database = self.source.databases()?.remove(&self.database);
         let checks_fields = database.is_some_and(|database| database.has_fields_with_expiries);
         for (key, responses) in keys.iter().zip(responses.chunks_mut(4)) {
@@ -238,25 +258,27 @@ impl Reader<'_> {
                 self.source.parse::<()>(std::mem::take(queued))?;
             }
             let results = responses[3].as_sequence().unwrap_or_default();
-            let work = match results {
+            let action = match results {
                 [_, Response::Int(-2)] => ImportAction::Gone,
-                [content, Response::Int(ms)] => match elements(content).and_then(key.of_type.build)
-                {
-                    Some(value) => {
-                        let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
-                        self.work_for(key, value, expires_ms, checks_fields)?
+                [content, Response::Int(ms)] => {
+                    match elements(content).and_then(key.type_reader.build) {
+                        Some(value) => {
+                            let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
+                            self.import_action(key, value, expires_ms, checks_fields)?
+                        }
+                        None => ImportAction::Skip("key type changed during the read".to_owned()),
                     }
-                    None => ImportAction::Skip("key type changed during the read".to_owned()),
-                },
+                }
                 _ => ImportAction::Skip("source returned no value".to_owned()),
             };
-            self.add(&key.name, work);
+            self.add(&key.name, action);
         }
         Ok(())
     }
 
-    /// Checks the exact size of a value, which may also have grown since it was measured.
-    fn work_for(
+    /// Decides whether to store or skip a value. Checks its exact size, which may have grown since
+    /// the estimate.
+    fn import_action(
         &mut self,
         key: &SourceKey,
         value: RedisValue,
@@ -264,24 +286,24 @@ impl Reader<'_> {
         checks_fields: bool,
     ) -> Result<ImportAction, Failure> {
         let bytes = value.bytes();
-        let checked = check("items", value.items(), Limits::default().items_max)
+        let checked = check_size("items", value.items(), Limits::default().items_max)
             .and_then(|()| match value {
-                RedisValue::List(_) => check("bytes", bytes, RedisValue::LIST_BYTES_MAX),
+                RedisValue::List(_) => check_size("bytes", bytes, RedisValue::LIST_BYTES_MAX),
                 _ => Ok(()),
             })
-            .and_then(|()| check("bytes", bytes, self.value_bytes_max));
-        if let Err(why) = checked {
-            return Ok(ImportAction::Skip(why));
+            .and_then(|()| check_size("bytes", bytes, self.value_bytes_max));
+        if let Err(reason) = checked {
+            return Ok(ImportAction::Skip(reason));
         }
         if let (RedisValue::Hash(fields), true) = (&value, checks_fields) {
-            let mut ask = on_key("HPTTL", &key.name);
-            ask.arg(("FIELDS", fields.len()));
-            ask.arg(Vec::from_iter(fields.keys().map(|field| &field[..])));
-            // -1 stands for a field without an expiry time, and -2 for one that was just deleted.
-            let left_ms: Vec<i64> = self.source.query(&ask)?;
-            if left_ms.iter().any(|ms| *ms >= 0) {
-                let why = "per-field TTLs are not supported";
-                return Ok(ImportAction::Skip(why.to_owned()));
+            let mut command = key_command("HPTTL", &key.name);
+            command.arg(("FIELDS", fields.len()));
+            command.arg(fields.keys().map(|field| &field[..]).collect::<Vec<_>>());
+            // -1 means that the field has no TTL, and -2 that it was just deleted.
+            let ttls_ms: Vec<i64> = self.source.query(&command)?;
+            if ttls_ms.iter().any(|ms| *ms >= 0) {
+                let reason = "per-field TTLs are not supported";
+                return Ok(ImportAction::Skip(reason.to_owned()));
             }
         }
         let value = TypedValue::Redis(value);
@@ -289,7 +311,7 @@ impl Reader<'_> {
     }
 }
 
-pub(super) fn on_key(name: &str, key: &[u8]) -> Cmd {
+pub(super) fn key_command(name: &str, key: &[u8]) -> Cmd {
     let mut command = cmd(name);
     command.arg(key);
     command
@@ -301,7 +323,7 @@ fn memory_usage(key: &[u8]) -> Cmd {
     command
 }
 
-fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
+fn check_size(unit: &str, size: usize, max: usize) -> Result<(), String> {
     if size <= max {
         Ok(())
     } else {
@@ -309,14 +331,14 @@ fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
     }
 }
 
-fn number(response: &Response) -> Option<usize> {
+fn integer_reply(response: &Response) -> Option<usize> {
     match response {
         Response::Int(number) => usize::try_from(*number).ok(),
         _ => None,
     }
 }
 
-/// The text, or the texts of a list. `None` for an error.
+/// Returns the strings in a bulk string or array reply, or `None` for an error reply.
 fn elements(response: &Response) -> Option<Vec<Bytes>> {
     let element = |response: &Response| match response {
         Response::BulkString(element) => Some(Bytes::copy_from_slice(element)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Instant;
 
-use quorate_redis::{DATABASES, rejection_of};
+use quorate_redis::{DATABASES, rejection_reason};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -12,8 +12,9 @@ use crate::failure::Failure;
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
 
-/// Replicas and the import itself send these commands. Redis 6 counts no subcommands.
-const NOT_OF_APPLICATIONS: &[&str] = &[
+/// Commands sent by replicas or by the import itself. Redis 6 does not count subcommands
+/// separately.
+const INTERNAL_COMMANDS: &[&str] = &[
     "hpttl",
     "memory",
     "memory|usage",
@@ -22,14 +23,15 @@ const NOT_OF_APPLICATIONS: &[&str] = &[
     "sync",
 ];
 
-/// Quorate has these commands, but only for the keys of one hash tag.
+/// Commands that Quorate supports only if all their keys share a hash tag.
 const FOR_ONE_HASH_TAG: &str =
     "eval evalsha eval_ro evalsha_ro watch msetnx sunionstore sinterstore sdiffstore";
 
-/// How many keys the JSON document names, because it is kept in memory. The text names all.
+/// The maximum number of skipped keys in the JSON output, which is buffered in memory. The text
+/// output lists all of them.
 const LISTED_MAX: usize = 1_000;
 
-/// How much of a key the text shows.
+/// The length at which keys are truncated in the text output.
 const KEY_CHARS_MAX: usize = 200;
 
 /// The import outcome for a key. The numbers are its size in bytes.
@@ -41,17 +43,17 @@ pub(super) enum Outcome {
     LeftOut(String),
 }
 
-/// The members of the JSON document.
+/// The import summary, in the format of the JSON output.
 #[derive(Default, Serialize)]
 struct ImportStats {
-    /// The keys that fit.
+    /// The number of compatible keys.
     keys: u64,
     bytes: u64,
     stored: u64,
     deleted: u64,
     skipped: u64,
     skipped_keys: Vec<Json>,
-    /// Only for a check.
+    /// Present only with `--check`.
     #[serde(skip_serializing_if = "Option::is_none")]
     rejected_commands: Option<Vec<Json>>,
     seconds: f64,
@@ -67,7 +69,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Expects so many keys. A check also passes the commands that the source has run.
+    /// Starts a report for an expected number of keys. With `--check`, `commands` holds the
+    /// source's call count per command.
     pub(super) fn start(
         format: Format,
         keys: u64,
@@ -83,10 +86,11 @@ impl Report {
         let Some(mut commands) = commands else {
             return Ok(report);
         };
-        commands.retain(|name, _| !NOT_OF_APPLICATIONS.contains(&&**name));
-        let for_one_hash_tag = FOR_ONE_HASH_TAG.split(' ');
-        let for_one_hash_tag =
-            Vec::from_iter(for_one_hash_tag.filter(|name| commands.contains_key(*name)));
+        commands.retain(|name, _| !INTERNAL_COMMANDS.contains(&&**name));
+        let for_one_hash_tag: Vec<_> = FOR_ONE_HASH_TAG
+            .split(' ')
+            .filter(|name| commands.contains_key(*name))
+            .collect();
         if !for_one_hash_tag.is_empty() {
             let names = for_one_hash_tag.join(", ").to_uppercase();
             report.print(&format!(
@@ -96,11 +100,11 @@ impl Report {
         }
         let mut rejected = Vec::new();
         for (name, calls) in commands {
-            let words = Vec::from_iter(name.split('|'));
-            if let Some(why) = rejection_of(words[0], words.get(1).copied()) {
+            let words: Vec<_> = name.split('|').collect();
+            if let Some(reason) = rejection_reason(words[0], words.get(1).copied()) {
                 let command = words.join(" ").to_uppercase();
-                report.print(&format!("command {command} (calls: {calls}): {why}"))?;
-                rejected.push(json!({ "command": command, "calls": calls, "reason": why }));
+                report.print(&format!("command {command} (calls: {calls}): {reason}"))?;
+                rejected.push(json!({ "command": command, "calls": calls, "reason": reason }));
             }
         }
         report.counts.rejected_commands = Some(rejected);
@@ -109,18 +113,18 @@ impl Report {
 
     fn print(&self, line: &str) -> Result<(), Failure> {
         match self.format {
-            Format::Table => self.progress.above(|| output::line(line)),
+            Format::Table => self.progress.suspend(|| output::line(line)),
             Format::Json => Ok(()),
         }
     }
 
-    /// Waits for `work`, and shows the progress meanwhile.
-    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Awaits `work` while printing periodic progress lines.
+    pub(super) async fn await_with_progress<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             tokio::select! {
                 result = &mut work => return result,
-                () = self.progress.due() => self.progress.print_line(),
+                () = self.progress.tick() => self.progress.print_line(),
             }
         }
     }
@@ -140,38 +144,41 @@ impl Report {
             }
             Outcome::Deleted => *self.deleted.entry(database).or_default() += 1,
             Outcome::Gone => self.progress.advance(0),
-            Outcome::LeftOut(why) => {
+            Outcome::LeftOut(reason) => {
                 self.progress.advance(0);
-                let shown = match key.char_indices().nth(KEY_CHARS_MAX) {
+                let truncated = match key.char_indices().nth(KEY_CHARS_MAX) {
                     Some((end, _)) => format!("{}…", &key[..end]),
                     None => key.to_owned(),
                 };
-                self.print(&format!("key '{shown}' in database {database}: {why}"))?;
-                self.leave_out(
+                self.print(&format!(
+                    "key '{truncated}' in database {database}: {reason}"
+                ))?;
+                self.record_skipped(
                     1,
-                    json!({ "database": database, "key": key, "reason": why }),
+                    json!({ "database": database, "key": key, "reason": reason }),
                 );
             }
         }
         Ok(())
     }
 
-    pub(super) fn leave_out_database(&mut self, database: u32, keys: u64) -> Result<(), Failure> {
-        let why = format!("only databases 0 to {} are supported", DATABASES - 1);
-        self.print(&format!("database {database} (keys: {keys}): {why}"))?;
-        self.leave_out(keys, json!({ "database": database, "reason": why }));
+    pub(super) fn skip_database(&mut self, database: u32, keys: u64) -> Result<(), Failure> {
+        let reason = format!("only databases 0 to {} are supported", DATABASES - 1);
+        self.print(&format!("database {database} (keys: {keys}): {reason}"))?;
+        self.record_skipped(keys, json!({ "database": database, "reason": reason }));
         Ok(())
     }
 
-    fn leave_out(&mut self, keys: u64, entry: Json) {
+    fn record_skipped(&mut self, keys: u64, entry: Json) {
         self.counts.skipped += keys;
         if self.counts.skipped_keys.len() < LISTED_MAX {
             self.counts.skipped_keys.push(entry);
         }
     }
 
-    /// Prints the result. Fails if something does not fit, or if the run has `ended` early.
-    pub(super) fn finish(self, ended: Result<(), Failure>) -> Result<(), Failure> {
+    /// Prints the summary. Fails if any key or command is incompatible, or if `outcome` is an
+    /// error.
+    pub(super) fn finish(self, outcome: Result<(), Failure>) -> Result<(), Failure> {
         for (database, keys) in &self.deleted {
             self.print(&format!("database {database}: {keys} deleted"))?;
         }
@@ -183,13 +190,15 @@ impl Report {
             ..self.counts
         };
         let rejected = counts.rejected_commands.as_ref().map(Vec::len);
-        ended.map_err(|why| match rejected {
-            Some(_) => why,
+        outcome.map_err(|reason| match rejected {
+            Some(_) => reason,
             None => Failure::new(format!(
-                "{why}\nThe import is incomplete; rerun it with --overwrite."
+                "{reason}\nThe import is incomplete; rerun it with --overwrite."
             )),
         })?;
-        let (keys, stored, skipped) = (counts.keys, counts.stored, counts.skipped);
+        let keys = counts.keys;
+        let stored = counts.stored;
+        let skipped = counts.skipped;
         let result = match rejected {
             Some(rejected) => {
                 format!(
@@ -202,7 +211,8 @@ impl Report {
                 counts.deleted
             ),
         };
-        let (all, bytes) = (keys + skipped, human_bytes(counts.bytes));
+        let all = keys + skipped;
+        let bytes = human_bytes(counts.bytes);
         match self.format {
             Format::Json => output::json(&counts)?,
             Format::Table => {

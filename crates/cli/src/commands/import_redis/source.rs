@@ -1,8 +1,8 @@
-//! The connection to the server that an import reads. All functions block.
+//! The connection to the source Redis or Valkey server. All functions are blocking.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use redis::{ClientTlsConfig, Cmd, Connection, IntoConnectionInfo as _, RedisError};
@@ -10,10 +10,11 @@ use redis::{ErrorKind, TlsCertificates, Value as Response, cmd};
 
 use crate::failure::Failure;
 
-/// How long the server may be silent.
+/// The timeout for connecting to, reading from and writing to the server.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Other users of a machine can see the arguments of a process, but not its environment.
+/// The environment variable for the password. Unlike command-line arguments, the environment is
+/// hidden from other users.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// The files for a connection with TLS.
@@ -42,24 +43,20 @@ pub(super) struct SourceDatabaseStats {
 /// A running Redis or Valkey.
 pub(super) struct RedisSource {
     connection: Connection,
-    /// The host and the port. Errors name these and never the URL, which may have a password.
+    /// The host and port, for error messages. The URL is never printed, because it may contain a
+    /// password.
     address: String,
-    /// The database that the URL names. `None` for all.
+    /// The database selected by the URL, or `None` for all databases.
     only_database: Option<u32>,
 }
 
 impl TlsArgs {
-    /// `None` if no file was named.
+    /// Reads the TLS files. Returns `None` if none were specified.
     fn load(&self) -> Result<Option<TlsCertificates>, Failure> {
-        let read = |path: &Option<PathBuf>| {
-            let read = |path: &PathBuf| {
-                fs::read(path).map_err(|why| Failure::io(format!("read {}", path.display()), &why))
-            };
-            path.as_ref().map(read).transpose()
-        };
-        let client = read(&self.from_certificate)?.zip(read(&self.from_key)?);
+        let client = read_optional_file(self.from_certificate.as_deref())?
+            .zip(read_optional_file(self.from_key.as_deref())?);
         let files = TlsCertificates {
-            root_cert: read(&self.from_ca)?,
+            root_cert: read_optional_file(self.from_ca.as_deref())?,
             client_tls: client.map(|(client_cert, client_key)| ClientTlsConfig {
                 client_cert,
                 client_key,
@@ -69,10 +66,20 @@ impl TlsArgs {
     }
 }
 
+fn read_optional_file(path: Option<&Path>) -> Result<Option<Vec<u8>>, Failure> {
+    let Some(path) = path else {
+        return Ok(None);
+    };
+    fs::read(path)
+        .map(Some)
+        .map_err(|error| Failure::io(format!("read {}", path.display()), &error))
+}
+
 impl RedisSource {
     pub(super) fn connect(url: &str, tls: &TlsArgs) -> Result<RedisSource, Failure> {
         let database_in = |path: &str| path.strip_prefix('/')?.parse::<u32>().ok();
-        // A part of a password could be mistaken for the address, if anything else follows.
+        // Allow only a database number after the address. Otherwise, part of a password with
+        // special characters could be mistaken for the address.
         let url = redis::parse_redis_url(url).filter(|url| {
             let is_plain = matches!(url.path(), "" | "/") || database_in(url.path()).is_some();
             is_plain && url.query().is_none() && url.fragment().is_none()
@@ -103,7 +110,7 @@ impl RedisSource {
             Ok(connection)
         });
         Ok(RedisSource {
-            connection: connection.map_err(|error| failure(&address, &error))?,
+            connection: connection.map_err(|error| source_failure(&address, &error))?,
             address,
             only_database,
         })
@@ -114,34 +121,43 @@ impl RedisSource {
         self.only_database.is_none_or(|only| only == number)
     }
 
-    /// Sends commands as a pipeline. An error of a command is among the responses.
+    /// Sends commands as a pipeline. Per-command errors are returned among the responses.
     ///
-    /// The library's own pipelines wait for the timeout once for each command.
+    /// The `redis` crate's own pipelines are avoided, because they wait out the timeout once per
+    /// command.
     pub(super) fn query_all(
         &mut self,
         commands: impl IntoIterator<Item = Cmd>,
     ) -> Result<Vec<Response>, Failure> {
-        let packed = Vec::from_iter(commands.into_iter().map(|one| one.get_packed_command()));
+        let packed: Vec<_> = commands
+            .into_iter()
+            .map(|command| command.get_packed_command())
+            .collect();
         if packed.is_empty() {
             return Ok(Vec::new());
         }
         let sent = self.connection.send_packed_command(&packed.concat());
-        let receive = |_| self.connection.recv_response();
-        let responses = sent.and_then(|()| packed.iter().map(receive).collect());
-        responses.map_err(|error| failure(&self.address, &error))
+        let responses = sent.and_then(|()| {
+            packed
+                .iter()
+                .map(|_| self.connection.recv_response())
+                .collect()
+        });
+        responses.map_err(|error| source_failure(&self.address, &error))
     }
 
     /// Sends one command, which must succeed.
     pub(super) fn query<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
         let response = command.query(&mut self.connection);
-        response.map_err(|error| failure(&self.address, &error))
+        response.map_err(|error| source_failure(&self.address, &error))
     }
 
     /// Converts the response to a command that must succeed.
     pub(super) fn parse<T: redis::FromRedisValue>(&self, response: Response) -> Result<T, Failure> {
-        let parsed = response.extract_error();
-        let parsed = parsed.and_then(|response| Ok(redis::from_redis_value(response)?));
-        parsed.map_err(|error| failure(&self.address, &error))
+        let parsed = response
+            .extract_error()
+            .and_then(|response| Ok(redis::from_redis_value(response)?));
+        parsed.map_err(|error| source_failure(&self.address, &error))
     }
 
     /// Selects a database. Returns false if the server has fewer databases.
@@ -149,25 +165,27 @@ impl RedisSource {
         match cmd("SELECT").arg(number).exec(&mut self.connection) {
             Ok(()) => Ok(true),
             Err(error) if error.to_string().contains("out of range") => Ok(false),
-            Err(error) => Err(failure(&self.address, &error)),
+            Err(error) => Err(source_failure(&self.address, &error)),
         }
     }
 
-    /// The included databases with keys. Fails if the server may have only a part of the data.
+    /// Returns the non-empty databases to import. Fails if the server may hold only part of the
+    /// data.
     pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, SourceDatabaseStats>, Failure> {
         let info: String = self.query(&cmd("INFO"))?;
         let mut databases = BTreeMap::new();
         for (name, text) in info.lines().filter_map(|line| line.split_once(':')) {
             if let Some(number) = name.strip_prefix("db").and_then(|n| n.parse().ok()) {
-                // Redis and Valkey have different names for it.
-                let hashes = count(text, "subexpiry") + count(text, "keys_with_volatile_items");
+                // Redis and Valkey name the count of hashes with field TTLs differently.
+                let hashes =
+                    info_field(text, "subexpiry") + info_field(text, "keys_with_volatile_items");
                 let database = SourceDatabaseStats {
-                    keys: count(text, "keys"),
+                    keys: info_field(text, "keys"),
                     has_fields_with_expiries: hashes > 0,
                 };
                 databases.insert(number, database);
             }
-            let why = match (name, text) {
+            let reason = match (name, text) {
                 ("cluster_enabled", "1") => "Redis Cluster is not supported as an import source",
                 ("redis_mode" | "server_mode", "sentinel") => {
                     "source is a Sentinel; use the master's address"
@@ -179,33 +197,33 @@ impl RedisSource {
                 ("master_link_status", "down") => "source is a replica whose master link is down",
                 _ => continue,
             };
-            return Err(Failure::new(format!("{}: {why}", self.address)));
+            return Err(Failure::new(format!("{}: {reason}", self.address)));
         }
         databases.retain(|number, _| self.includes(*number));
         Ok(databases)
     }
 
-    /// The commands that the server has run, each with the number of its calls.
+    /// Returns the call count of each command that the server has executed.
     pub(super) fn commands(&mut self) -> Result<BTreeMap<String, u64>, Failure> {
         let info: String = self.query(cmd("INFO").arg("commandstats"))?;
         let rows = info.lines().filter_map(|line| {
             let (name, text) = line.strip_prefix("cmdstat_")?.split_once(':')?;
-            Some((name.to_owned(), count(text, "calls")))
+            Some((name.to_owned(), info_field(text, "calls")))
         });
         Ok(rows.filter(|(_, calls)| *calls > 0).collect())
     }
 }
 
-/// A number in a text such as `keys=3,expires=1`. 0 if it is missing.
-fn count(text: &str, name: &str) -> u64 {
+/// Extracts a number from an `INFO` value such as `keys=3,expires=1`. Returns 0 if it is missing.
+fn info_field(text: &str, name: &str) -> u64 {
     let mut parts = text.split(',');
     let digits = parts.find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
-fn failure(address: &str, error: &RedisError) -> Failure {
+fn source_failure(address: &str, error: &RedisError) -> Failure {
     let text = error.to_string();
-    let why = if error.kind() == ErrorKind::AuthenticationFailed {
+    let reason = if error.kind() == ErrorKind::AuthenticationFailed {
         "invalid username or password".to_owned()
     } else if error.code() == Some("NOAUTH") {
         format!("authentication required; set {PASSWORD_VARIABLE}")
@@ -221,5 +239,5 @@ fn failure(address: &str, error: &RedisError) -> Failure {
     } else {
         text
     };
-    Failure::new(format!("failed to read from {address}: {why}"))
+    Failure::new(format!("failed to read from {address}: {reason}"))
 }

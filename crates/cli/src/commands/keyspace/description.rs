@@ -1,4 +1,4 @@
-//! A keyspace in one layout, as commands show it.
+//! Describes a keyspace in a given layout, for command output.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,20 @@ pub(crate) struct KeyspaceDescription {
     pub(crate) replication: Replication,
     pub(crate) consistency: Consistency,
     pub(crate) replicas: RegionReplicaCounts,
-    /// The buckets that were created or written to.
+    /// The keyspace's buckets, whether created explicitly or by a write.
     pub(crate) buckets: Vec<String>,
 }
 
 impl KeyspaceDescription {
-    /// Describes a keyspace. `buckets` has all buckets of the cluster.
+    /// Describes a keyspace. `buckets` lists all buckets in the cluster.
     pub(crate) fn new(
         named: &NamedKeyspace,
         layout: &Layout,
         buckets: &[BucketDescription],
     ) -> Self {
-        let (id, replication) = (named.keyspace.id(), layout.replication(&named.keyspace));
-        let of_set = buckets.iter().filter(|bucket| bucket.keyspace_id == id);
+        let id = named.keyspace.id();
+        let replication = layout.replication(&named.keyspace);
+        let own_buckets = buckets.iter().filter(|bucket| bucket.keyspace_id == id);
         KeyspaceDescription {
             name: named.name.clone(),
             id,
@@ -38,15 +39,16 @@ impl KeyspaceDescription {
             } else {
                 Consistency::Eventual
             },
-            buckets: if named.keyspace.is_of_cluster() {
+            buckets: if named.keyspace.is_system_keyspace() {
                 vec![CLUSTER_BUCKET.to_owned()]
             } else {
-                of_set.map(|bucket| bucket.name.clone()).collect()
+                own_buckets.map(|bucket| bucket.name.clone()).collect()
             },
         }
     }
 
-    /// The replication in words. A keyspace without a list of regions names its present regions.
+    /// Formats the replication settings. For a keyspace that replicates to all regions, lists the
+    /// current ones.
     pub(crate) fn replication_text(&self) -> String {
         if self.replication.regions.is_some() {
             return replication_text(&self.replication);
@@ -59,11 +61,16 @@ impl KeyspaceDescription {
         )
     }
 
-    /// `n`, with the regions that have too few machines for it, such as `5 (3 in us)`.
+    /// Formats the replication factor, noting regions with too few machines for it: `5 (3 in us)`.
     pub(crate) fn n_text(&self) -> String {
         let n = usize::from(self.replication.n);
-        let fewer = self.replicas.0.iter().filter(|(_, count)| **count < n);
-        let fewer = Vec::from_iter(fewer.map(|(region, count)| format!("{count} in {region}")));
+        let fewer: Vec<_> = self
+            .replicas
+            .0
+            .iter()
+            .filter(|(_, count)| **count < n)
+            .map(|(region, count)| format!("{count} in {region}"))
+            .collect();
         if fewer.is_empty() {
             n.to_string()
         } else {
@@ -80,8 +87,8 @@ impl RegionReplicaCounts {
     pub(crate) fn new(replication: &Replication, layout: &Layout) -> Self {
         let n = usize::from(replication.n);
         let regions = layout.regions().filter(|region| replication.covers(region));
-        let copies = regions.map(|region| (region.to_owned(), layout.machines(region).min(n)));
-        RegionReplicaCounts(copies.collect())
+        let counts = regions.map(|region| (region.to_owned(), layout.machines(region).min(n)));
+        RegionReplicaCounts(counts.collect())
     }
 
     pub(crate) fn regions(&self) -> Vec<&str> {
@@ -92,13 +99,13 @@ impl RegionReplicaCounts {
         self.0.values().sum()
     }
 
-    /// The size of `quorum`, such as `4 of 6`.
+    /// Formats the size of a majority quorum, such as `4 of 6`.
     pub(crate) fn quorum_text(&self) -> String {
         format!("{} of {}", self.total() / 2 + 1, self.total())
     }
 
-    /// If there are several regions, names those without which no majority is left, and gives the
-    /// remedy. The text follows the word "unavailable".
+    /// For a multi-region keyspace, names the regions whose failure would lose the majority, and
+    /// suggests a remedy. The text is meant to follow the word "unavailable".
     pub(crate) fn needed_regions_text(&self) -> Option<String> {
         let mut needed = self.regions();
         needed.retain(|region| 2 * self.0[*region] >= self.total());
@@ -112,12 +119,12 @@ impl RegionReplicaCounts {
     }
 }
 
-/// The regions as `--regions` takes them, or `all`.
+/// Formats regions in the syntax of `--regions`, or as `all`.
 pub(crate) fn regions_text(regions: Option<&[String]>) -> String {
     regions.map_or_else(|| "all".to_owned(), |names| names.join(","))
 }
 
-/// A replication in words, such as `n=3 in eu,us (home eu)`.
+/// Formats replication settings, such as `n=3 in eu,us (home eu)`.
 pub(crate) fn replication_text(replication: &Replication) -> String {
     let regions = replication.regions.as_ref().map(|names| names.join(","));
     format!(

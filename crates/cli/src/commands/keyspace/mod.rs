@@ -98,18 +98,18 @@ impl KeyspaceArgs {
         match self.action {
             KeyspaceCommand::List(ListArgs { cluster }) => runtime::block_on(async {
                 let (known, buckets) = read(&cluster.connect().await?).await?;
-                let describe =
-                    |named| KeyspaceDescription::new(named, known.live.newest(), &buckets);
-                list(
-                    &Vec::from_iter(known.keyspaces.iter().map(describe)),
-                    format,
-                )
+                let keyspaces: Vec<_> = known
+                    .keyspaces
+                    .iter()
+                    .map(|named| KeyspaceDescription::new(named, known.live.newest(), &buckets))
+                    .collect();
+                list(&keyspaces, format)
             }),
             KeyspaceCommand::Describe(DescribeArgs { name, cluster }) => runtime::block_on(async {
                 let (known, buckets) = read(&cluster.connect().await?).await?;
                 let named = find(&name, &known.keyspaces, &buckets)?;
-                let set = KeyspaceDescription::new(named, known.live.newest(), &buckets);
-                show(&set, format)
+                let keyspace = KeyspaceDescription::new(named, known.live.newest(), &buckets);
+                show(&keyspace, format)
             }),
             KeyspaceCommand::Alter(alter) => runtime::block_on(alter.run(format)),
         }
@@ -121,7 +121,7 @@ impl AlterArgs {
         let client = self.cluster.connect().await?;
         let (known, buckets) = read(&client).await?;
         let named = find(&self.name, &known.keyspaces, &buckets)?;
-        // The name and the id of a keyspace must lead to the same staged change.
+        // Referring to a keyspace by name or by id must produce the same staged change.
         let is_ambiguous = find(&named.name, &known.keyspaces, &buckets).is_err();
         let name = if is_ambiguous {
             &self.name
@@ -148,20 +148,24 @@ async fn read(client: &Client) -> Result<(NodeLayoutStatus, Vec<BucketDescriptio
 /// Finds a keyspace by its name or its id.
 fn find<'a>(
     name: &str,
-    sets: &'a [NamedKeyspace],
+    keyspaces: &'a [NamedKeyspace],
     buckets: &[BucketDescription],
 ) -> Result<&'a NamedKeyspace, Failure> {
-    let is_meant =
-        |named: &&NamedKeyspace| named.name == name || named.keyspace.id().to_string() == name;
-    let found: Vec<&NamedKeyspace> = sets.iter().filter(is_meant).collect();
+    let found: Vec<&NamedKeyspace> = keyspaces
+        .iter()
+        .filter(|named| named.name == name || named.keyspace.id().to_string() == name)
+        .collect();
     match found[..] {
         [named] => Ok(named),
         [] => Err(Failure::NotFound(no_such_keyspace(name, buckets))),
         _ => {
-            let ids = found.iter().map(|named| named.keyspace.id().to_string());
+            let ids: Vec<_> = found
+                .iter()
+                .map(|named| named.keyspace.id().to_string())
+                .collect();
             Err(Failure::new(format!(
                 "ambiguous keyspace name '{name}'; use one of these ids: {}",
-                Vec::from_iter(ids).join(", ")
+                ids.join(", ")
             )))
         }
     }
@@ -171,10 +175,11 @@ fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
     let Some(bucket) = buckets.iter().find(|bucket| bucket.name == name) else {
         return format!("keyspace not found: '{name}'; see `quorate keyspace list`");
     };
-    let others = buckets
+    let others: Vec<_> = buckets
         .iter()
-        .filter(|other| other.keyspace_id == bucket.keyspace_id && other.name != name);
-    let others = Vec::from_iter(others.map(|other| other.name.as_str()));
+        .filter(|other| other.keyspace_id == bucket.keyspace_id && other.name != name)
+        .map(|other| other.name.as_str())
+        .collect();
     let others = if others.is_empty() {
         String::new()
     } else {
@@ -187,41 +192,51 @@ fn no_such_keyspace(name: &str, buckets: &[BucketDescription]) -> String {
     )
 }
 
-fn list(sets: &[KeyspaceDescription], format: Format) -> Result<(), Failure> {
+fn list(keyspaces: &[KeyspaceDescription], format: Format) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(&json!({ "keyspaces": sets }));
+        return output::json(&json!({ "keyspaces": keyspaces }));
     }
     let mut table = output::table(&["NAME", "N", "REGIONS", "HOME", "CONSISTENCY", "BUCKETS"]);
-    for set in sets {
+    for keyspace in keyspaces {
         table.add_row([
-            set.name.clone(),
-            set.n_text(),
-            regions_text(set.replication.regions.as_deref()),
-            or_dash(set.replication.home.clone().unwrap_or_default()),
-            set.consistency.to_string(),
-            or_dash(set.buckets.join(",")),
+            keyspace.name.clone(),
+            keyspace.n_text(),
+            regions_text(keyspace.replication.regions.as_deref()),
+            or_dash(keyspace.replication.home.clone().unwrap_or_default()),
+            keyspace.consistency.to_string(),
+            or_dash(keyspace.buckets.join(",")),
         ]);
     }
     output::lines(&table.trim_fmt())
 }
 
-fn show(set: &KeyspaceDescription, format: Format) -> Result<(), Failure> {
+fn show(keyspace: &KeyspaceDescription, format: Format) -> Result<(), Failure> {
     if format == Format::Json {
-        return output::json(set);
+        return output::json(keyspace);
     }
-    let copies = set.replicas.0.iter();
-    let copies = Vec::from_iter(copies.map(|(region, count)| format!("{count} in {region}")));
+    let replicas: Vec<_> = keyspace
+        .replicas
+        .0
+        .iter()
+        .map(|(region, count)| format!("{count} in {region}"))
+        .collect();
     let mut table = output::table(&["PROPERTY", "VALUE"]);
     for (name, text) in [
-        ("name", set.name.clone()),
-        ("id", set.id.to_string()),
-        ("n", set.replication.n.to_string()),
-        ("regions", regions_text(set.replication.regions.as_deref())),
-        ("home", set.replication.home.clone().unwrap_or_default()),
-        ("consistency", set.consistency.to_string()),
-        ("replicas", copies.join(", ")),
-        ("quorum", set.replicas.quorum_text()),
-        ("buckets", set.buckets.join(", ")),
+        ("name", keyspace.name.clone()),
+        ("id", keyspace.id.to_string()),
+        ("n", keyspace.replication.n.to_string()),
+        (
+            "regions",
+            regions_text(keyspace.replication.regions.as_deref()),
+        ),
+        (
+            "home",
+            keyspace.replication.home.clone().unwrap_or_default(),
+        ),
+        ("consistency", keyspace.consistency.to_string()),
+        ("replicas", replicas.join(", ")),
+        ("quorum", keyspace.replicas.quorum_text()),
+        ("buckets", keyspace.buckets.join(", ")),
     ] {
         table.add_row([name.to_owned(), or_dash(text)]);
     }
@@ -242,16 +257,16 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// A keyspace named `shop` that began with `n` copies in all regions.
+    /// Returns a keyspace named `shop`, created with `n` replicas in every region.
     pub(crate) fn shop(n: u8) -> NamedKeyspace {
-        let set = quorate_ring::Keyspace::new(n, None).unwrap();
+        let keyspace = quorate_ring::Keyspace::new(n, None).unwrap();
         NamedKeyspace {
             name: "shop".to_owned(),
-            keyspace: set.named(Some("shop")).unwrap(),
+            keyspace: keyspace.named(Some("shop")).unwrap(),
         }
     }
 
-    /// A bucket of a keyspace, with this quorum as `r` and `w`.
+    /// Returns a bucket in the keyspace that uses `quorum` for both `r` and `w`.
     pub(crate) fn bucket(name: &str, named: &NamedKeyspace, quorum: &str) -> BucketDescription {
         BucketDescription {
             name: name.to_owned(),
@@ -281,19 +296,21 @@ pub(crate) mod tests {
 
     #[test]
     fn an_ambiguous_name_needs_an_id() {
-        let sets = [shop(3), shop(5)];
-        assert_eq!(find("shop", &sets[..1], &[]).unwrap(), &sets[0]);
-        let id = sets[1].keyspace.id().to_string();
-        let error = find("shop", &sets, &[]).unwrap_err();
+        let keyspaces = [shop(3), shop(5)];
+        assert_eq!(find("shop", &keyspaces[..1], &[]).unwrap(), &keyspaces[0]);
+        let id = keyspaces[1].keyspace.id().to_string();
+        let error = find("shop", &keyspaces, &[]).unwrap_err();
         assert!(error.to_string().contains(&id), "{error}");
-        assert_eq!(find(&id, &sets, &[]).unwrap(), &sets[1]);
+        assert_eq!(find(&id, &keyspaces, &[]).unwrap(), &keyspaces[1]);
     }
 
     #[test]
-    fn the_name_of_a_bucket_leads_to_its_set() {
-        let sets = [shop(3)];
-        let buckets = ["carts", "orders"].map(|name| bucket(name, &sets[0], "quorum"));
-        let error = find("orders", &sets, &buckets).unwrap_err().to_string();
+    fn error_for_a_bucket_name_suggests_its_keyspace() {
+        let keyspaces = [shop(3)];
+        let buckets = ["carts", "orders"].map(|name| bucket(name, &keyspaces[0], "quorum"));
+        let error = find("orders", &keyspaces, &buckets)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("'shop' (other buckets: carts);"), "{error}");
         assert!(error.contains("with export and import"), "{error}");
     }

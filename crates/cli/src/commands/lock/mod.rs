@@ -18,10 +18,11 @@ use crate::options::{self, ClusterArgs};
 use crate::output::remark;
 use crate::runtime;
 
-/// The exit code if the command was stopped, or has ended without the lock.
+/// The exit code if the lease was lost, whether the command was terminated or finished without the
+/// lock.
 const LEASE_LOST: u8 = 5;
 
-/// How long an interrupted waiter gives the client to leave the queue in the background.
+/// After an interrupt, how long to let the client leave the lock's wait queue in the background.
 const LEAVE_TIME: Duration = Duration::from_millis(250);
 
 /// Run a command while holding a lock
@@ -85,13 +86,13 @@ impl LockArgs {
                 biased;
                 signal = signals.next() => {
                     tokio::time::sleep(LEAVE_TIME).await;
-                    return passed_on(ExitStatus::from_raw(signal.as_raw()));
+                    return exit_status_to_result(ExitStatus::from_raw(signal.as_raw()));
                 }
                 acquired = request.into_future() => acquired,
             };
             let lock = acquired.map_err(|error| match &error {
                 Error::Locked { .. } => Failure::Condition(error.to_string()),
-                _ => Failure::of_request(&error),
+                _ => Failure::from_client_error(&error),
             })?;
             let result = self.supervise(&lock, lease / 5, signals).await;
             match lock.release().await {
@@ -118,7 +119,7 @@ impl LockArgs {
         let child = supervisor::spawn(&self.words, lock.fencing_token())
             .map_err(|error| Failure::io("start the supervisor process", &error))?;
         let pid = Pid::from_child(&child);
-        // A handler that exists earlier would undo `nohup` for the command.
+        // Installing this handler before the spawn would undo `nohup` for the command.
         signals.listen(&[Signal::HUP])?;
         let mut exit = tokio::task::spawn_blocking(move || supervisor::join(child));
         loop {
@@ -127,7 +128,7 @@ impl LockArgs {
                 () = lock.expires_within(grace) => break,
                 status = &mut exit => {
                     let status = status.map_err(Failure::new)?;
-                    return passed_on(status.map_err(Failure::new)?);
+                    return exit_status_to_result(status.map_err(Failure::new)?);
                 }
                 signal = signals.next() => {
                     // Ctrl-Z is ignored, because a stopped process cannot renew its lease.
@@ -156,13 +157,15 @@ impl LockArgs {
     }
 }
 
-/// The exit status of the command, as a shell reports it.
-fn passed_on(status: ExitStatus) -> Result<(), Failure> {
+/// Converts the command's exit status to this process's result, following shell conventions.
+fn exit_status_to_result(status: ExitStatus) -> Result<(), Failure> {
     if status.success() {
         return Ok(());
     }
-    let code = status.code().or(status.signal().map(|number| 128 + number));
-    let code = code.and_then(|code| u8::try_from(code).ok());
+    let code = status
+        .code()
+        .or(status.signal().map(|number| 128 + number))
+        .and_then(|code| u8::try_from(code).ok());
     Err(Failure::Exit(code.unwrap_or(1)))
 }
 
@@ -173,8 +176,8 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn listen(&mut self, signals: &[Signal]) -> Result<(), Failure> {
         for &signal in signals {
-            let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
-            let stream = stream.map_err(|error| Failure::io("install signal handlers", &error))?;
+            let stream = unix::signal(SignalKind::from_raw(signal.as_raw()))
+                .map_err(|error| Failure::io("install signal handlers", &error))?;
             self.0.push((signal, stream));
         }
         Ok(())

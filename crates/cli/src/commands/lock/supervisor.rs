@@ -16,7 +16,7 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, getppid, kill_process, kill_process_group, wait,
 };
 
-use super::{Signals, passed_on};
+use super::{Signals, exit_status_to_result};
 use crate::failure::Failure;
 use crate::output::remark;
 use crate::runtime;
@@ -47,7 +47,8 @@ pub(super) fn spawn(words: &[OsString], token: u64) -> io::Result<Child> {
         .arg(process::id().to_string())
         .args(words);
     command.env(TOKEN_VARIABLE, token.to_string());
-    // A background group that reads from the terminal is stopped, and would keep the lock.
+    // A background process group that reads from the terminal is suspended, and would keep holding
+    // the lock.
     if io::stdin().is_terminal() {
         command.stdin(Stdio::null());
     }
@@ -72,22 +73,22 @@ pub(crate) fn run_if_supervisor() -> Option<Result<(), Failure>> {
     }))
 }
 
-/// Returns when the command or the parent has exited.
+/// Runs the command until it or the parent process exits.
 async fn run_command(parent: Pid, program: &OsStr, arguments: env::ArgsOs) -> Result<(), Failure> {
-    let failure = |error: io::Error| Failure::io(format!("run {}", program.display()), &error);
-    become_subreaper().map_err(failure)?;
-    // The supervisor must survive the signals for its group.
+    let to_failure = |error: io::Error| Failure::io(format!("run {}", program.display()), &error);
+    become_subreaper().map_err(to_failure)?;
+    // The supervisor must survive signals sent to its process group.
     let mut signals = Signals::default();
     signals.listen(&[Signal::CHILD, Signal::INT, Signal::QUIT, Signal::TERM])?;
     signals.listen(&[Signal::USR1, Signal::USR2, Signal::TSTP, Signal::TTIN])?;
     let child = Command::new(program).args(arguments).spawn();
-    let command = Pid::from_child(&child.map_err(failure)?);
-    // An earlier handler would undo `nohup` for the command.
+    let command = Pid::from_child(&child.map_err(to_failure)?);
+    // Installing these handlers before the spawn would undo `nohup` for the command.
     signals.listen(&[Signal::HUP, Signal::TTOU])?;
     while getppid() == Some(parent) {
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
             if pid == command {
-                return passed_on(ExitStatus::from_raw(status.as_raw()));
+                return exit_status_to_result(ExitStatus::from_raw(status.as_raw()));
             }
         }
         let _ = tokio::time::timeout(POLL_INTERVAL, signals.next()).await;
@@ -138,8 +139,9 @@ fn kill_and_reap(group: Pid) {
             Ok(Some(_)) => {}
             _ => {
                 let mut denied = descendants(getpid());
-                denied.retain(|it| kill_process(it.pid, Signal::KILL) == Err(Errno::PERM));
-                if let Some(process) = denied.first().filter(|_| !has_warned) {
+                denied
+                    .retain(|process| kill_process(process.pid, Signal::KILL) == Err(Errno::PERM));
+                if !has_warned && let Some(process) = denied.first() {
                     has_warned = true;
                     let pid = process.pid.as_raw_pid();
                     remark(&format!(
@@ -179,11 +181,12 @@ impl ProcessIds {
     }
 }
 
-/// The descendants of `root`, parents first. Empty on systems without `/proc`.
+/// Returns the descendants of `root`, parents first. Empty on systems without `/proc`.
 fn descendants(root: Pid) -> Vec<ProcessIds> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut others: Vec<ProcessIds> = entries.filter_map(ProcessIds::read).collect();
-    let (mut found, mut parents) = (Vec::new(), vec![root]);
+    let mut found = Vec::new();
+    let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
         for child in others.extract_if(.., |process| process.parent == parent) {
             parents.push(child.pid);

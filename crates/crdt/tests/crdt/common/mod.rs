@@ -48,7 +48,8 @@ impl Replica {
     pub fn write_other_keys(&mut self, count: u32) {
         for key in 0..count {
             self.last_counter += 1;
-            let (actor, counter) = (self.actor, self.last_counter);
+            let actor = self.actor;
+            let counter = self.last_counter;
             self.dot_cache
                 .insert(&key.to_le_bytes(), Dot { actor, counter });
         }
@@ -74,7 +75,8 @@ impl Replica {
         read: &Record,
         now_ms: u64,
     ) -> Result<Change, WriteError> {
-        let (actor, last_counter) = (self.actor, &mut self.last_counter);
+        let actor = self.actor;
+        let last_counter = &mut self.last_counter;
         let mut next_dot = || {
             // Other keys of the vnode use some counters in between.
             *last_counter += 1 + *last_counter % 3;

@@ -32,7 +32,8 @@ fn addition(kind: ValueKind, random: &mut Random) -> Operation {
 
 /// An operation that removes items, or may be rejected.
 fn other_operation(kind: ValueKind, random: &mut Random) -> Operation {
-    let (element, bound) = (remove(&random.name()).operation, Bound::Max(2));
+    let element = remove(&random.name()).operation;
+    let bound = Bound::Max(2);
     match random.below(7) {
         _ if kind == ValueKind::Set => element,
         0 => in_field("set", element, random),
@@ -68,17 +69,20 @@ impl Workload for DataTypeWorkload {
         if random.one_in(3) {
             self.context = replica.kind.rules().context(&replica.record).ok();
         }
-        let operations = Vec::from_iter((0..random.pick(&[0, 1, 1, 1, 1, 2, 4])).map(|_| {
-            let generate = if random.one_in(7) {
-                other_operation
-            } else {
-                addition
-            };
-            generate(replica.kind, random)
-        }));
-        let id = OpId::of(&random.0.to_string())
-            .ok()
-            .filter(|_| random.one_in(2));
+        let operations: Vec<_> = (0..random.pick(&[0, 1, 1, 1, 1, 2, 4]))
+            .map(|_| {
+                let generate = if random.one_in(7) {
+                    other_operation
+                } else {
+                    addition
+                };
+                generate(replica.kind, random)
+            })
+            .collect();
+        let mut id = OpId::of(&random.0.to_string()).ok();
+        if id.is_some() && !random.one_in(2) {
+            id = None;
+        }
         let expiry = random
             .one_in(self.expiry_interval)
             .then(|| random.expiry(replica.now_ms));
@@ -99,7 +103,10 @@ impl Workload for DataTypeWorkload {
                 Action::Change(self.previous.clone())
             }
         };
-        let context = self.context.clone().filter(|_| !random.one_in(3));
+        let mut context = self.context.clone();
+        if context.is_some() && random.one_in(3) {
+            context = None;
+        }
         Write { action, context }
     }
 }
@@ -133,7 +140,8 @@ fn the_index_serves_all_additions() {
                         ..OperationBatch::default()
                     }));
                 }
-                let (declined, at_ms) = (replica.declined, Some(START_MS + 60_000 + step));
+                let declined = replica.declined;
+                let at_ms = Some(START_MS + 60_000 + step);
                 replica.write(&write_of(OperationBatch {
                     operations: vec![addition(kind, random)],
                     id: OpId::of(&step.to_string()).ok(),

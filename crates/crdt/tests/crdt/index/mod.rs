@@ -99,7 +99,9 @@ impl IndexedReplica {
             dot.counter += 1;
             DotRange::single(*dot)
         };
-        let (rules, before, mut dot) = (self.kind.rules(), self.last_dot, self.last_dot);
+        let rules = self.kind.rules();
+        let before = self.last_dot;
+        let mut dot = self.last_dot;
         let expected = rules.change(write, inputs, &mut || next(&mut self.last_dot));
         if let Some(change) = self
             .index
@@ -121,7 +123,9 @@ impl IndexedReplica {
     }
 
     fn read(&mut self, commands: &[KeyCommand]) {
-        let (rules, record, now_ms) = (self.kind.rules(), &self.record, self.now_ms);
+        let rules = self.kind.rules();
+        let record = &self.record;
+        let now_ms = self.now_ms;
         let bytes_max = self.limits.value_bytes_max;
         if let Some(replies) = self
             .index
@@ -176,7 +180,8 @@ trait Workload {
 /// Runs random histories, and returns the percentage of operations that the indexes have served.
 /// `PROPTEST_CASES` scales their number.
 fn served_percent<W: Workload>(kind: ValueKind) -> usize {
-    let (mut served, mut declined) = (0, 0);
+    let mut served = 0;
+    let mut declined = 0;
     for seed in 0..proptest::test_runner::Config::default().cases.div_ceil(16) {
         println!("seed {seed}");
         for replica in run_history::<W>(kind, &mut Random(seed.into())) {
@@ -190,9 +195,13 @@ fn served_percent<W: Workload>(kind: ValueKind) -> usize {
 
 /// Replicas with skewed clocks exchange deltas, which are delayed, reordered, duplicated and lost.
 fn run_history<W: Workload>(kind: ValueKind, random: &mut Random) -> Vec<IndexedReplica> {
-    let (count, mut workload) = (2 + random.below(2), W::new(random));
-    let mut replicas = Vec::from_iter((0..count).map(|at| IndexedReplica::new(kind, at as u128)));
-    let (mut in_flight, in_flight_max) = (Vec::new(), random.pick(&[1, 8, 60]));
+    let count = 2 + random.below(2);
+    let mut workload = W::new(random);
+    let mut replicas: Vec<_> = (0..count)
+        .map(|at| IndexedReplica::new(kind, at as u128))
+        .collect();
+    let mut in_flight = Vec::new();
+    let in_flight_max = random.pick(&[1, 8, 60]);
     let mut now_ms = START_MS;
     for _ in 0..150 {
         now_ms += if random.one_in(100) {
@@ -210,8 +219,10 @@ fn run_history<W: Workload>(kind: ValueKind, random: &mut Random) -> Vec<Indexed
             _ => {
                 let write = workload.next(replica, random);
                 // A replica may reject a write after it has computed the delta.
-                let change = replica.compute(&write).filter(|_| !random.one_in(10));
-                change.unwrap_or_default().record
+                match replica.compute(&write) {
+                    Some(change) if !random.one_in(10) => change.record,
+                    _ => Record::default(),
+                }
             }
         };
         replica.merge(&delta);

@@ -34,7 +34,7 @@ fn commands(templates: &str, random: &mut Random) -> Vec<KeyCommand> {
                 .to_owned(),
             _ => word.to_owned(),
         });
-        let command = KeyCommand::parse(&Vec::from_iter(words).join(" ")).expect(template);
+        let command = KeyCommand::parse(&words.collect::<Vec<_>>().join(" ")).expect(template);
         command.with_seed(random.0)
     };
     templates.split("; ").map(expand).collect()
@@ -60,7 +60,7 @@ struct RedisWorkload {
 
 impl Workload for RedisWorkload {
     fn new(random: &mut Random) -> Self {
-        let templates = Vec::from_iter(random.pick(&TYPES[..3]).split("; "));
+        let templates: Vec<_> = random.pick(&TYPES[..3]).split("; ").collect();
         let rare = match random.below(4) {
             0 => vec!["TYPE"],
             1 => vec![
@@ -141,7 +141,10 @@ fn the_index_serves_all_ordinary_commands() {
     let random = &mut Random(1);
     for (templates, add) in TYPES.iter().zip(["HSET @ 1", "SADD @", "ZADD 1 @"]) {
         let fill = |prefix: &str| {
-            Vec::from_iter((0..50).map(|i| add.replace('@', &format!("{prefix}{i}")))).join("; ")
+            (0..50)
+                .map(|i| add.replace('@', &format!("{prefix}{i}")))
+                .collect::<Vec<_>>()
+                .join("; ")
         };
         for (first, last) in [("TYPE", "TYPE"), ("TYPE", "EXPIRE 900"), ("DEL", "TYPE")] {
             for has_two_epochs in [false, true] {
@@ -174,7 +177,7 @@ fn the_index_serves_a_hash_that_evicts_its_removed_fields() {
         for template in ["HINCRBY @ 1", "HDEL @"] {
             let lines = (0..10).map(|i| template.replace('@', &format!("{round}.{i}")));
             replica.now_ms += 1;
-            replica.write(&write(&Vec::from_iter(lines).join("; ")));
+            replica.write(&write(&lines.collect::<Vec<_>>().join("; ")));
         }
     }
     assert_eq!((replica.declined, replica.record.live().len()), (0, 101));

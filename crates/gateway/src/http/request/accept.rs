@@ -3,7 +3,7 @@
 use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 
-/// The format for several siblings.
+/// The response format for a key with several siblings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SiblingFormat {
     /// One JSON document, with values in base64.
@@ -12,9 +12,9 @@ pub(crate) enum SiblingFormat {
     Multipart,
 }
 
-/// Multipart if `Accept` gives it a greater weight than JSON, otherwise JSON.
-pub(crate) fn preferred(headers: &HeaderMap) -> SiblingFormat {
-    let ranges = ranges(headers);
+/// Returns multipart if `Accept` weights it higher than JSON, and JSON otherwise.
+pub(crate) fn preferred_sibling_format(headers: &HeaderMap) -> SiblingFormat {
+    let ranges = media_ranges(headers);
     let json = weight(&ranges, "application", "json");
     let multipart = weight(&ranges, "multipart", "mixed");
     if multipart > json {
@@ -25,25 +25,25 @@ pub(crate) fn preferred(headers: &HeaderMap) -> SiblingFormat {
 }
 
 /// The media ranges of `Accept`, with their weights.
-fn ranges(headers: &HeaderMap) -> Vec<(String, u16)> {
+fn media_ranges(headers: &HeaderMap) -> Vec<(String, u16)> {
     headers
         .get_all(ACCEPT)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
-        .filter_map(range)
+        .filter_map(parse_media_range)
         .collect()
 }
 
-/// Whether `Accept` gives lines of JSON a greater weight than one JSON document.
-pub(crate) fn wants_lines(headers: &HeaderMap) -> bool {
-    let ranges = ranges(headers);
+/// Whether `Accept` weights newline-delimited JSON higher than plain JSON.
+pub(crate) fn wants_ndjson(headers: &HeaderMap) -> bool {
+    let ranges = media_ranges(headers);
     weight(&ranges, "application", "x-ndjson") > weight(&ranges, "application", "json")
 }
 
-/// Whether `Accept` names server-sent events, with no less weight than JSON.
-pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
-    let ranges = ranges(headers);
+/// Whether `Accept` explicitly lists server-sent events, with at least the weight of JSON.
+pub(crate) fn wants_event_stream(headers: &HeaderMap) -> bool {
+    let ranges = media_ranges(headers);
     let is_named = ranges.iter().any(|(range, _)| range == "text/event-stream");
     is_named
         && weight(&ranges, "text", "event-stream") >= weight(&ranges, "application", "json").max(1)
@@ -51,12 +51,12 @@ pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
 
 /// Whether `Accept` gives OpenMetrics a greater weight than plain text.
 pub(crate) fn wants_open_metrics(headers: &HeaderMap) -> bool {
-    let ranges = ranges(headers);
+    let ranges = media_ranges(headers);
     weight(&ranges, "application", "openmetrics-text") > weight(&ranges, "text", "plain")
 }
 
-/// Reads one media range and its weight in thousandths. Parameters other than `q` are ignored.
-fn range(text: &str) -> Option<(String, u16)> {
+/// Parses one media range and its weight in thousandths. Parameters other than `q` are ignored.
+fn parse_media_range(text: &str) -> Option<(String, u16)> {
     let mut parts = text.split(';').map(str::trim);
     let range = parts.next()?.to_ascii_lowercase();
     let mut weight = 1000;
@@ -118,9 +118,12 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(accept));
-            assert_eq!(preferred(&headers), format, "{accept}");
+            assert_eq!(preferred_sibling_format(&headers), format, "{accept}");
         }
-        assert_eq!(preferred(&HeaderMap::new()), SiblingFormat::Json);
+        assert_eq!(
+            preferred_sibling_format(&HeaderMap::new()),
+            SiblingFormat::Json
+        );
     }
 
     #[test]
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_does_not_select_lines() {
+    fn a_wildcard_does_not_select_ndjson() {
         for (accept, wants) in [
             ("", false),
             ("*/*", false),
@@ -152,7 +155,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(accept));
-            assert_eq!(wants_lines(&headers), wants, "{accept}");
+            assert_eq!(wants_ndjson(&headers), wants, "{accept}");
         }
     }
 }

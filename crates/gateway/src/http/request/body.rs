@@ -1,7 +1,5 @@
 //! Buffers a request body, with limits on its size and memory, and a minimum transfer rate.
 
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
@@ -12,59 +10,71 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decompression::BodyReader;
 use crate::http::problem::{Problem, ProblemKind};
+use crate::http::slices::next_data;
 use crate::shared::limits::Limits;
 use crate::shared::min_rate;
 use crate::shared::resource_pool::ResourcePermit;
 
-/// How many bytes of a rejected body are read and discarded before the connection is closed. If the
-/// gateway closed a socket with unread bytes, the connection would be reset. Many clients would
-/// then report the reset instead of the rejection.
+/// How many bytes of a rejected body are drained before the connection is closed. Closing a socket
+/// with unread bytes resets the connection, and many clients would then report the reset instead of
+/// the rejection.
 const LINGER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum time for which a rejected body is read and discarded.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Reads a body to its end, and decompresses it if its headers say so. The caller must keep the
-/// returned share for as long as it keeps the bytes.
+/// Reads a whole body, and decompresses it according to `Content-Encoding`. The caller must hold
+/// the returned permit for as long as it holds the bytes.
 ///
-/// If the announced length is too large, the body is rejected before it is read. Bytes count
-/// towards the memory limit only when they arrive. Otherwise a client could use up the limit by
-/// announcing large bodies that it never sends. All limits apply to the decompressed bytes.
+/// A body whose declared length is too large is rejected without being read. Bytes count towards
+/// the memory limit only when they arrive, so that a client cannot exhaust the limit by declaring
+/// large bodies that it never sends. All limits apply to the decompressed bytes.
 pub(crate) async fn read(
     headers: &HeaderMap,
     body: &mut Body,
     limits: &Limits,
-    mut share: ResourcePermit,
+    mut permit: ResourcePermit,
 ) -> Result<(Bytes, ResourcePermit), Problem> {
     let limit = limits.value_bytes_max;
-    let mut content = BodyReader::of(headers, body)?;
-    let announced = content.announced();
-    if let Some(size) = announced.filter(|size| *size > limit as u64) {
+    let mut reader = BodyReader::new(headers, body)?;
+    let declared_length = reader.declared_length();
+    if let Some(size) = declared_length.filter(|size| *size > limit as u64) {
         return Err(Rejection::TooLarge {
             size,
             limit: limit as u64,
         }
         .into());
     }
-    let decoder_bytes = content.decoder_bytes();
-    if decoder_bytes > 0 && !share.grow(decoder_bytes) {
+    let decoder_bytes = reader.decoder_bytes();
+    if decoder_bytes > 0 && !permit.grow(decoder_bytes) {
         return Err(Rejection::Overloaded.into());
     }
 
-    let bytes_min = min_rate::bytes_in(limits.rate_window, limits.bytes_per_second_min);
+    let bytes_min = min_rate::min_bytes_per_window(limits.rate_window, limits.bytes_per_second_min);
     let mut buffer = BodyBuffer::default();
-    let (mut began, mut until) = (0, Instant::now() + limits.rate_window);
+    let mut window_start_bytes = 0;
+    let mut window_end = Instant::now() + limits.rate_window;
     loop {
-        let data = match timeout_at(until, content.next()).await {
+        let data = match timeout_at(window_end, reader.next()).await {
             Ok(Some(Ok(data))) => data,
             Ok(Some(Err(error))) => {
-                return Err(ended_early(buffer.len(), announced, &error));
+                return Err(incomplete_body_problem(
+                    buffer.len(),
+                    declared_length,
+                    &error,
+                ));
             }
             Ok(None) => break,
-            Err(_) if buffer.len() - began >= bytes_min.max(1) => {
-                (began, until) = (buffer.len(), Instant::now() + limits.rate_window);
+            Err(_) if buffer.len() - window_start_bytes >= bytes_min.max(1) => {
+                window_start_bytes = buffer.len();
+                window_end = Instant::now() + limits.rate_window;
                 continue;
             }
-            Err(_) => return Err(stalled(buffer.len() - began, limits)),
+            Err(_) => {
+                return Err(body_timeout_problem(
+                    buffer.len() - window_start_bytes,
+                    limits,
+                ));
+            }
         };
         if data.len() > limit - buffer.len() {
             return Err(Problem::new(
@@ -73,29 +83,29 @@ pub(crate) async fn read(
             )
             .with("limit", limit));
         }
-        if !share.grow(data.len()) {
+        if !permit.grow(data.len()) {
             return Err(Rejection::Overloaded.into());
         }
         buffer.push(data);
     }
-    if announced.is_some_and(|size| size != buffer.len() as u64) {
-        return Err(ended_early(
+    if declared_length.is_some_and(|size| size != buffer.len() as u64) {
+        return Err(incomplete_body_problem(
             buffer.len(),
-            announced,
+            declared_length,
             "shorter than Content-Length",
         ));
     }
-    share.shrink(decoder_bytes);
-    Ok((buffer.finish(), share))
+    permit.shrink(decoder_bytes);
+    Ok((buffer.finish(), permit))
 }
 
-/// Whether a body ends within `patience`, without any bytes. A body in chunks has no announced
-/// length, so this reads its beginning.
-pub(crate) async fn is_empty(body: &mut Body, patience: Duration) -> bool {
+/// Whether a body ends within `wait_max` without any data. A chunked body has no declared length,
+/// so this reads its beginning.
+pub(crate) async fn is_empty(body: &mut Body, wait_max: Duration) -> bool {
     if body.is_end_stream() || body.size_hint().lower() > 0 {
         return body.is_end_stream();
     }
-    let ends = async {
+    let ends_without_data = async {
         loop {
             match next_data(body).await {
                 Some(Ok(data)) if data.is_empty() => {}
@@ -103,11 +113,13 @@ pub(crate) async fn is_empty(body: &mut Body, patience: Duration) -> bool {
             }
         }
     };
-    tokio::time::timeout(patience, ends).await.unwrap_or(false)
+    tokio::time::timeout(wait_max, ends_without_data)
+        .await
+        .unwrap_or(false)
 }
 
 /// Reads and discards the rest of a body in the background, so that the response is not delayed.
-pub(crate) fn linger(mut body: Body) {
+pub(crate) fn drain_in_background(mut body: Body) {
     if body.is_end_stream() {
         return;
     }
@@ -123,21 +135,7 @@ pub(crate) fn linger(mut body: Body) {
     tokio::spawn(tokio::time::timeout(LINGER_TIME_MAX, discard));
 }
 
-/// The next bytes. Trailers are skipped.
-pub(crate) async fn next_data(body: &mut Body) -> Option<Result<Bytes, axum::Error>> {
-    loop {
-        match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await? {
-            Ok(frame) => {
-                if let Ok(data) = frame.into_data() {
-                    return Some(Ok(data));
-                }
-            }
-            Err(error) => return Some(Err(error)),
-        }
-    }
-}
-
-/// The bytes read so far. A body that arrives in one piece, as small ones do, is not copied.
+/// Accumulates a body. One that arrives in a single frame, as small ones do, is not copied.
 #[derive(Default)]
 struct BodyBuffer {
     first: Bytes,
@@ -145,7 +143,7 @@ struct BodyBuffer {
 }
 
 impl BodyBuffer {
-    /// At most one of the two fields is not empty.
+    /// Returns the buffered length. At most one of the two fields is non-empty.
     fn len(&self) -> usize {
         self.first.len() + self.all.len()
     }
@@ -169,17 +167,18 @@ impl BodyBuffer {
     }
 }
 
-fn ended_early(read: usize, announced: Option<u64>, why: &str) -> Problem {
-    let of = announced.map_or_else(String::new, |size| format!(" of {size}"));
+fn incomplete_body_problem(read: usize, declared_length: Option<u64>, reason: &str) -> Problem {
+    let of_total = declared_length.map_or_else(String::new, |size| format!(" of {size}"));
     Problem::new(
         ProblemKind::BadBody,
         format!(
-            "incomplete request body: read {read}{of} bytes ({why}); the write was not applied."
+            "incomplete request body: read {read}{of_total} bytes ({reason}); the write was not \
+             applied."
         ),
     )
 }
 
-fn stalled(received: usize, limits: &Limits) -> Problem {
+fn body_timeout_problem(received: usize, limits: &Limits) -> Problem {
     Problem::new(
         ProblemKind::BodyTimeout,
         format!(
@@ -206,7 +205,7 @@ mod tests {
         }
     }
 
-    fn pieces(pieces: &[&'static str]) -> Body {
+    fn chunked_body(pieces: &[&'static str]) -> Body {
         let pieces: Vec<_> = pieces
             .iter()
             .map(|piece| Ok::<_, std::io::Error>(Bytes::from_static(piece.as_bytes())))
@@ -216,44 +215,50 @@ mod tests {
 
     async fn read(
         mut body: Body,
-        share: ResourcePermit,
+        permit: ResourcePermit,
     ) -> Result<(Bytes, ResourcePermit), Problem> {
-        super::read(&HeaderMap::new(), &mut body, &limits(), share).await
+        super::read(&HeaderMap::new(), &mut body, &limits(), permit).await
     }
 
-    async fn kind(body: Body) -> ProblemKind {
-        let in_flight = limits().bodies();
-        let problem = read(body, in_flight.share(None)).await.unwrap_err();
-        assert_eq!(in_flight.taken(), 0);
+    async fn rejection_kind(body: Body) -> ProblemKind {
+        let pool = limits().bodies();
+        let problem = read(body, pool.share(None)).await.unwrap_err();
+        assert_eq!(pool.taken(), 0);
         problem.kind()
     }
 
     #[tokio::test]
-    async fn pieces_are_joined() {
-        let in_flight = limits().bodies();
+    async fn chunks_are_concatenated() {
+        let pool = limits().bodies();
         for (given, expected) in [
             (&[][..], &b""[..]),
             (&["12345678"], b"12345678"),
             (&["1", "", "23", "45678"], b"12345678"),
             (&["", "1"], b"1"),
         ] {
-            let share = in_flight.share(None);
-            let (bytes, share) = read(pieces(given), share).await.unwrap();
+            let permit = pool.share(None);
+            let (bytes, permit) = read(chunked_body(given), permit).await.unwrap();
             assert_eq!(bytes, expected);
-            assert_eq!(in_flight.taken(), expected.len());
-            drop(share);
-            assert_eq!(in_flight.taken(), 0);
+            assert_eq!(pool.taken(), expected.len());
+            drop(permit);
+            assert_eq!(pool.taken(), 0);
         }
     }
 
     #[tokio::test]
     async fn bodies_over_the_limit_are_rejected() {
-        assert_eq!(kind(Body::from("123456789")).await, ProblemKind::TooLarge);
         assert_eq!(
-            kind(pieces(&["1234", "56789"])).await,
+            rejection_kind(Body::from("123456789")).await,
             ProblemKind::TooLarge
         );
-        assert_eq!(kind(pieces(&["123456789"])).await, ProblemKind::TooLarge);
+        assert_eq!(
+            rejection_kind(chunked_body(&["1234", "56789"])).await,
+            ProblemKind::TooLarge
+        );
+        assert_eq!(
+            rejection_kind(chunked_body(&["123456789"])).await,
+            ProblemKind::TooLarge
+        );
     }
 
     #[tokio::test]
@@ -262,10 +267,13 @@ mod tests {
             Ok(Bytes::from_static(b"12")),
             Err(std::io::Error::other("gone")),
         ]);
-        assert_eq!(kind(Body::from_stream(broken)).await, ProblemKind::BadBody);
+        assert_eq!(
+            rejection_kind(Body::from_stream(broken)).await,
+            ProblemKind::BadBody
+        );
         let stalled = stream::pending::<Result<Bytes, std::io::Error>>();
         assert_eq!(
-            kind(Body::from_stream(stalled)).await,
+            rejection_kind(Body::from_stream(stalled)).await,
             ProblemKind::BodyTimeout
         );
     }
@@ -274,10 +282,11 @@ mod tests {
     async fn a_stalled_body_is_rejected_even_if_much_arrived_before() {
         let most = stream::iter([Ok::<_, std::io::Error>(Bytes::from_static(b"123456"))]);
         let body = Body::from_stream(most.chain(stream::pending()));
-        let share = limits().bodies().share(None);
-        let problem = read(body, share).await.unwrap_err();
+        let permit = limits().bodies().share(None);
+        let problem = read(body, permit).await.unwrap_err();
         assert_eq!(problem.kind(), ProblemKind::BodyTimeout);
-        // Enough bytes came in the first window to get a second one. Nothing came in that.
+        // Enough bytes arrived in the first rate window to earn a second one, in which nothing
+        // arrived.
         let detail = problem.detail();
         assert!(
             detail.starts_with("request body timeout: received 0 bytes in 20ms"),
@@ -287,14 +296,14 @@ mod tests {
 
     #[tokio::test]
     async fn unfinished_bodies_have_a_memory_limit() {
-        let in_flight = limits().bodies();
-        let first = read(pieces(&["1234567"]), in_flight.share(None)).await;
-        let (_, share) = first.unwrap();
-        let six = || pieces(&["1234", "56"]);
-        let rejected = read(six(), in_flight.share(None)).await;
+        let pool = limits().bodies();
+        let first = read(chunked_body(&["1234567"]), pool.share(None)).await;
+        let (_, permit) = first.unwrap();
+        let six_bytes = || chunked_body(&["1234", "56"]);
+        let rejected = read(six_bytes(), pool.share(None)).await;
         assert_eq!(rejected.unwrap_err().kind(), ProblemKind::Overloaded);
-        drop(share);
-        let taken = read(six(), in_flight.share(None)).await;
-        assert!(taken.is_ok());
+        drop(permit);
+        let accepted = read(six_bytes(), pool.share(None)).await;
+        assert!(accepted.is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! Charges the bytes of a body to the quota of a credential.
+//! Charges transferred body bytes to a credential's quota.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -81,9 +81,9 @@ mod tests {
         assert!(quotas.admit("a").is_ok(), "it is only announced");
         body.collect().await.unwrap();
         assert!(quotas.admit("a").is_err());
-        quotas.let_pass("a", Duration::from_secs(8));
+        quotas.advance_time("a", Duration::from_secs(8));
         assert!(quotas.admit("a").is_err());
-        quotas.let_pass("a", Duration::from_secs(2));
+        quotas.advance_time("a", Duration::from_secs(2));
         assert!(quotas.admit("a").is_ok());
     }
 

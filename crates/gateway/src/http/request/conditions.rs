@@ -9,52 +9,47 @@ use quorate_protocol::Condition;
 
 use super::headers;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::tags::uncompressed;
+use crate::http::tags::strip_compressed_suffix;
 
-/// Reads the condition of a write from its headers.
+/// Parses a write's condition from its headers.
 ///
-/// `If-None-Match: *` requires that the key has no value, and `If-Match: *` that it has any.
-/// `If-Match` with entity tags requires that the key has exactly one value, with one of these tags.
+/// `If-None-Match: *` requires that the key has no value, and `If-Match: *` that it has at least
+/// one. `If-Match` with entity tags requires that the key has exactly one value, with one of these
+/// tags.
 ///
-/// Unlike in the standard, a weak tag matches too. Nodes issue only strong tags, but a proxy that
-/// compresses a response, such as nginx, marks its tag as weak. The tag still identifies the value.
-pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
-    combine(
-        EntityTagMatch::read(headers, &IF_MATCH)?,
-        EntityTagMatch::read(headers, &IF_NONE_MATCH)?,
+/// Unlike in the standard, weak tags also match. Nodes issue only strong tags, but a compressing
+/// proxy such as nginx marks them as weak, and the tag still identifies the value.
+pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
+    to_write_condition(
+        EntityTagMatch::parse(headers, &IF_MATCH)?,
+        EntityTagMatch::parse(headers, &IF_NONE_MATCH)?,
     )
 }
 
-/// Checks the syntax of the conditions of a get. `selection` evaluates them.
+/// Validates the syntax of a get's conditional headers. `selection` evaluates them.
 pub(crate) fn check_syntax(headers: &HeaderMap) -> Result<(), Problem> {
-    EntityTagMatch::read(headers, &IF_MATCH)?;
-    EntityTagMatch::read(headers, &IF_NONE_MATCH).map(drop)
+    EntityTagMatch::parse(headers, &IF_MATCH)?;
+    EntityTagMatch::parse(headers, &IF_NONE_MATCH).map(drop)
 }
 
-/// Reads the condition of a write in a batch. Each text is `*`, an entity tag, a dot or a context.
-/// Returns the context of the write, too.
-pub(crate) fn of_members(
+/// Parses the condition fields of a batch write, each of which is `*`, an entity tag, a dot or a
+/// context. Returns the write's condition and context.
+pub(crate) fn from_batch_fields(
     if_match: Option<&str>,
     if_none_match: Option<&str>,
     context: Option<Bytes>,
 ) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
-    let tags = |given: &str| match given {
-        "*" => EntityTagMatch::Any,
-        given => {
-            let tag = given.strip_prefix("W/").unwrap_or(given);
-            EntityTagMatch::List(vec![EntityTag {
-                text: tag.trim_matches('"').to_owned(),
-            }])
-        }
-    };
-    let condition = combine(if_match.map(tags), if_none_match.map(tags))?;
-    of_context(condition, context)
+    let condition = to_write_condition(
+        if_match.map(EntityTagMatch::from_batch_field),
+        if_none_match.map(EntityTagMatch::from_batch_field),
+    )?;
+    resolve_context_etag(condition, context)
 }
 
-/// The condition of a write if its entity tag is a context, as for counters, sets and maps. The
-/// value must then be exactly what this context names. The entity tag may also be a dot, which a
-/// failed write has named. Only dots have colons. Returns the context of the write, too.
-pub(crate) fn of_context(
+/// Resolves an `If-Match` tag that is a causal context, as for counters, sets and maps, into the
+/// condition that the value is unchanged since that context. The tag may instead be a dot reported
+/// by a failed write; only dots contain colons. Returns the write's condition and context.
+pub(crate) fn resolve_context_etag(
     condition: Option<Condition>,
     context: Option<Bytes>,
 ) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
@@ -64,7 +59,7 @@ pub(crate) fn of_context(
     };
     match (&tags[..], context) {
         ([tag], None) => {
-            let context = headers::open_context("ETag in 'if-match'", tag.as_bytes())?;
+            let context = headers::decode_context("ETag in 'if-match'", tag.as_bytes())?;
             Ok((Some(Condition::Unchanged), Some(context)))
         }
         ([_], Some(_)) => Err(Problem::new(
@@ -78,11 +73,11 @@ pub(crate) fn of_context(
     }
 }
 
-fn combine(
-    matching: Option<EntityTagMatch>,
-    none: Option<EntityTagMatch>,
+fn to_write_condition(
+    if_match: Option<EntityTagMatch>,
+    if_none_match: Option<EntityTagMatch>,
 ) -> Result<Option<Condition>, Problem> {
-    match (matching, none) {
+    match (if_match, if_none_match) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(Problem::new(
             ProblemKind::InvalidArgument,
@@ -90,7 +85,7 @@ fn combine(
         )),
         (Some(EntityTagMatch::Any), None) => Ok(Some(Condition::Present)),
         (Some(EntityTagMatch::List(tags)), None) => {
-            let dots = tags.iter().map(|tag| dot(&tag.text)).collect();
+            let dots = tags.iter().map(|tag| decode_dot(&tag.text)).collect();
             Ok(Some(Condition::Dots(dots)))
         }
         (None, Some(EntityTagMatch::Any)) => Ok(Some(Condition::Absent)),
@@ -102,15 +97,15 @@ fn combine(
     }
 }
 
-/// The dot that an entity tag stands for. If the tag begins with an equals sign, the dot is the
-/// decoded base64url text after it. Otherwise the dot is the tag itself. A tag that no node has
-/// issued matches no value.
-fn dot(tag: &str) -> String {
-    let tag = uncompressed(tag);
-    let coded = tag.strip_prefix('=');
-    let decoded = coded.and_then(|coded| URL_SAFE_NO_PAD.decode(coded).ok());
-    let text = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
-    text.unwrap_or_else(|| tag.to_owned())
+/// Decodes an entity tag into the dot that it identifies. A tag that begins with `=` contains the
+/// dot in base64url; any other tag is the dot itself. A tag that no node has issued matches no
+/// value.
+fn decode_dot(tag: &str) -> String {
+    let tag = strip_compressed_suffix(tag);
+    tag.strip_prefix('=')
+        .and_then(|encoded| URL_SAFE_NO_PAD.decode(encoded).ok())
+        .and_then(|bytes| String::from_utf8(bytes).ok())
+        .unwrap_or_else(|| tag.to_owned())
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -126,19 +121,30 @@ struct EntityTag {
 }
 
 impl EntityTagMatch {
-    /// Reads the tags from all lines of the header.
-    fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTagMatch>, Problem> {
+    fn from_batch_field(field: &str) -> EntityTagMatch {
+        if field == "*" {
+            return EntityTagMatch::Any;
+        }
+        let tag = field.strip_prefix("W/").unwrap_or(field);
+        EntityTagMatch::List(vec![EntityTag {
+            text: tag.trim_matches('"').to_owned(),
+        }])
+    }
+
+    /// Parses the tags from all occurrences of the header.
+    fn parse(headers: &HeaderMap, name: &HeaderName) -> Result<Option<EntityTagMatch>, Problem> {
         let mut lines = headers.get_all(name).iter().peekable();
         if lines.peek().is_none() {
             return Ok(None);
         }
-        let malformed = |why: &str| {
+        let malformed = |reason: &str| {
             Problem::malformed(format!(
-                "invalid header '{name}': {why}; expected '*' or a comma-separated list of \
+                "invalid header '{name}': {reason}; expected '*' or a comma-separated list of \
                  quoted ETags."
             ))
         };
-        let (mut any, mut tags) = (false, Vec::new());
+        let mut has_wildcard = false;
+        let mut tags = Vec::new();
         for line in lines {
             let text = line
                 .to_str()
@@ -150,11 +156,11 @@ impl EntityTagMatch {
                     break;
                 }
                 if let Some(after) = rest.strip_prefix('*') {
-                    any = true;
+                    has_wildcard = true;
                     rest = after;
                 } else {
                     let (tag, after) =
-                        EntityTag::read(rest).ok_or_else(|| malformed("unquoted ETag"))?;
+                        EntityTag::parse(rest).ok_or_else(|| malformed("unquoted ETag"))?;
                     tags.push(tag);
                     rest = after;
                 }
@@ -163,7 +169,7 @@ impl EntityTagMatch {
                 }
             }
         }
-        match (any, tags.is_empty()) {
+        match (has_wildcard, tags.is_empty()) {
             (true, true) => Ok(Some(EntityTagMatch::Any)),
             (true, false) => Err(malformed("'*' cannot be combined with ETags")),
             (false, true) => Err(malformed("empty value")),
@@ -173,9 +179,9 @@ impl EntityTagMatch {
 }
 
 impl EntityTag {
-    /// Reads the tag at the start of `text`. Returns it with the remaining text. A tag cannot
+    /// Parses the tag at the start of `text`, and returns it with the remaining text. A tag cannot
     /// contain a quotation mark.
-    fn read(text: &str) -> Option<(EntityTag, &str)> {
+    fn parse(text: &str) -> Option<(EntityTag, &str)> {
         let quoted = text.strip_prefix("W/").unwrap_or(text);
         let (inside, after) = quoted.strip_prefix('"')?.split_once('"')?;
         let allowed = inside.bytes().all(|byte| (0x21..=0x7e).contains(&byte));
@@ -191,7 +197,7 @@ mod tests {
     use axum::http::HeaderValue;
 
     use super::*;
-    use crate::http::response::render::entity_tag;
+    use crate::http::tags::entity_tag;
 
     fn headers(pairs: &[(&'static str, &'static [u8])]) -> HeaderMap {
         let mut headers = HeaderMap::new();
@@ -228,12 +234,12 @@ mod tests {
                 &[("if-match", b"W/\"a:1\", \"b:2\"")],
                 Some(dots(&["a:1", "b:2"])),
             ),
-            // The first was encoded by this gateway, the others were not.
+            // Only the first of these three tags is an encoding that the gateway produces.
             (&[("if-match", b"\"=w7wiCg\"")], Some(dots(&["\u{fc}\"\n"]))),
             (&[("if-match", b"\"=!\"")], Some(dots(&["=!"]))),
             (&[("if-match", b"\"=_w\"")], Some(dots(&["=_w"]))),
         ] {
-            assert_eq!(of(&headers(pairs)), Ok(condition), "{pairs:?}");
+            assert_eq!(from_headers(&headers(pairs)), Ok(condition), "{pairs:?}");
         }
     }
 
@@ -258,19 +264,19 @@ mod tests {
                 ProblemKind::InvalidArgument,
             ),
         ] {
-            let problem = of(&headers(pairs)).unwrap_err();
+            let problem = from_headers(&headers(pairs)).unwrap_err();
             assert_eq!(problem.kind(), kind, "{pairs:?}: {problem:?}");
         }
     }
 
     #[test]
     fn an_entity_tag_decodes_to_its_dot() {
-        for shown in ["0a1b2c3d:17", "", "=", "\u{fc}\"\n", "a b", "a,b", "*"] {
-            let tag = entity_tag(shown);
+        for dot in ["0a1b2c3d:17", "", "=", "\u{fc}\"\n", "a b", "a,b", "*"] {
+            let tag = entity_tag(dot);
             let value = HeaderValue::from_str(&tag).unwrap();
             let mut headers = HeaderMap::new();
             headers.insert(IF_MATCH, value);
-            assert_eq!(of(&headers), Ok(Some(dots(&[shown]))), "{tag}");
+            assert_eq!(from_headers(&headers), Ok(Some(dots(&[dot]))), "{tag}");
         }
     }
 }

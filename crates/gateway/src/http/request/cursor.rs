@@ -1,9 +1,9 @@
-//! Keyset pagination: the cursor in the `next` of a listing, and in the `after` of the next
-//! request.
+//! Keyset pagination: the cursor that a listing returns in `next`, and the client passes in
+//! `after`.
 //!
-//! The position is the last key itself, unless that key has characters with a special meaning in a
-//! query. For example, `+` means a space there. A client that copies such a key into a URL without
-//! encoding it would get the same page again. So such a key is written as [`BASE64_PREFIX`] and
+//! The cursor is the last key itself, unless that key contains characters that are special in a
+//! query string, such as `+` for a space. A client that copied such a key into a URL unescaped
+//! would get the same page again. These keys are therefore encoded as [`BASE64_PREFIX`] followed by
 //! base64url, which needs no percent-encoding.
 
 use base64::Engine as _;
@@ -14,8 +14,10 @@ const BASE64_PREFIX: &str = "base64:";
 
 /// Encodes a key for `next`.
 pub(crate) fn encode(key: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:@".contains(&byte);
-    if key.bytes().all(is_plain) && !key.starts_with(BASE64_PREFIX) {
+    let is_url_safe = key
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-._~/:@".contains(&byte));
+    if is_url_safe && !key.starts_with(BASE64_PREFIX) {
         return key.to_owned();
     }
     format!("{BASE64_PREFIX}{}", URL_SAFE_NO_PAD.encode(key))
@@ -52,7 +54,7 @@ mod tests {
             );
             assert_eq!(decode(&text).as_deref(), Some(key));
         }
-        // A key that a user writes by hand stays as it is.
+        // A key without the prefix, as a user would type it, is returned unchanged.
         assert_eq!(decode("a b").as_deref(), Some("a b"));
         assert_eq!(decode("base64:*"), None);
         assert_eq!(decode("base64:_w"), None);

@@ -1,7 +1,7 @@
 //! Streaming decompression of request bodies, safe against decompression bombs.
 //!
-//! A few kilobytes can decompress to gigabytes. So a body is decompressed in pieces, and the caller
-//! stops reading at its limits.
+//! A few kilobytes can decompress to gigabytes, so a body is decompressed in chunks, and the caller
+//! stops reading when it reaches a limit.
 
 use std::io;
 use std::pin::Pin;
@@ -16,34 +16,33 @@ use futures_util::TryStreamExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
 
-use super::body::next_data;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::slices::slices;
+use crate::http::slices::{next_data, stream_slices};
 
-/// The maximum size of a decompressed piece.
+/// The maximum size of a decompressed chunk.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// How many bytes the decoder gets at a time.
-const SENT_BYTES: usize = 4 << 10;
+/// How many compressed bytes are fed to the decoder at a time.
+const INPUT_SLICE_BYTES: usize = 4 << 10;
 
-/// The memory of a decoder, without the bytes that it has decompressed.
+/// The memory overhead of a decoder, excluding its output.
 const DECODER_BYTES: usize = 512 << 10;
 
-/// The largest window of a zstd frame, as a power of two. RFC 9659 requires at least 8 MiB. A
-/// decoder keeps this many of the bytes that it has decompressed.
+/// The base-2 logarithm of the largest accepted zstd window, which is the amount of output that a
+/// decoder retains. RFC 9659 requires at least 8 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
-/// Reads the content of a body.
+/// Reads a request body, and decompresses it if necessary.
 pub(crate) enum BodyReader<'a> {
-    /// As the client sent it.
+    /// An uncompressed body.
     Plain(&'a mut Body),
-    /// Decompressed, through a buffer for one piece.
+    /// A decoder for a compressed body, and a buffer for one chunk of output.
     Decoded(Pin<Box<dyn AsyncRead + Send + 'a>>, Vec<u8>),
 }
 
 impl<'a> BodyReader<'a> {
-    /// The content of a body that was sent with these headers.
-    pub(crate) fn of(headers: &HeaderMap, body: &'a mut Body) -> Result<Self, Problem> {
+    /// Creates a reader for the body's `Content-Encoding`.
+    pub(crate) fn new(headers: &HeaderMap, body: &'a mut Body) -> Result<Self, Problem> {
         let codings: Vec<String> = headers
             .get_all(CONTENT_ENCODING)
             .iter()
@@ -55,20 +54,20 @@ impl<'a> BodyReader<'a> {
         if codings.is_empty() {
             return Ok(BodyReader::Plain(body));
         }
-        // The decoder gets small slices, because even bytes that decompress to nothing take time,
-        // for example empty gzip members.
-        let sent = Box::pin(slices(body, SENT_BYTES).map_err(io::Error::other));
-        let sent = StreamReader::new(sent);
+        // The decoder is fed small slices, because even input that decompresses to nothing, such as
+        // empty gzip members, costs CPU time.
+        let slices = Box::pin(stream_slices(body, INPUT_SLICE_BYTES).map_err(io::Error::other));
+        let compressed = StreamReader::new(slices);
         let decoder: Pin<Box<dyn AsyncRead + Send>> = match codings.as_str() {
             "gzip" | "x-gzip" => {
-                let mut decoder = GzipDecoder::new(sent);
+                let mut decoder = GzipDecoder::new(compressed);
                 // Otherwise everything after the first member would be lost.
                 decoder.multiple_members(true);
                 Box::pin(decoder)
             }
             "zstd" => {
                 let window = DParameter::window_log_max(ZSTD_WINDOW_LOG_MAX);
-                let mut decoder = ZstdDecoder::with_params(sent, &[window]);
+                let mut decoder = ZstdDecoder::with_params(compressed, &[window]);
                 decoder.multiple_members(true);
                 Box::pin(decoder)
             }
@@ -84,15 +83,15 @@ impl<'a> BodyReader<'a> {
         Ok(BodyReader::Decoded(decoder, vec![0; PIECE_BYTES]))
     }
 
-    /// The length, if the client has announced it.
-    pub(crate) fn announced(&self) -> Option<u64> {
+    /// Returns the length that the client declared, if the body is uncompressed.
+    pub(crate) fn declared_length(&self) -> Option<u64> {
         match self {
             BodyReader::Plain(body) => body.size_hint().exact(),
             BodyReader::Decoded(..) => None,
         }
     }
 
-    /// The memory of the decoder, if there is one.
+    /// Returns the decoder's memory overhead, or 0 for an uncompressed body.
     pub(crate) fn decoder_bytes(&self) -> usize {
         match self {
             BodyReader::Plain(_) => 0,
@@ -100,7 +99,7 @@ impl<'a> BodyReader<'a> {
         }
     }
 
-    /// The next piece, or why there is none.
+    /// Returns the next chunk or an error message, or `None` at the end of the body.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, String>> {
         match self {
             BodyReader::Plain(body) => {
@@ -108,8 +107,8 @@ impl<'a> BodyReader<'a> {
                 Some(data.map_err(|error| error.to_string()))
             }
             BodyReader::Decoded(decoder, piece) => {
-                // A decoder can return many pieces without waiting for the network. Other requests
-                // are handled in between, because the node runs on this thread.
+                // A decoder can produce many chunks without waiting for the network. Yield between
+                // them, because the node runs on this thread.
                 tokio::task::yield_now().await;
                 match decoder.read(piece).await {
                     Ok(0) => None,
@@ -144,13 +143,14 @@ mod tests {
         encoder.into_inner()
     }
 
-    /// Reads a body that arrives in pieces of three bytes.
+    /// Reads a body that arrives in three-byte frames.
     async fn read(coding: &'static str, body: Vec<u8>) -> Result<Vec<u8>, String> {
         let pieces: Vec<_> = body.chunks(3).map(Bytes::copy_from_slice).collect();
         let mut body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, io::Error>)));
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
-        let mut content = BodyReader::of(&headers, &mut body).map_err(|e| e.detail().to_owned())?;
+        let mut content =
+            BodyReader::new(&headers, &mut body).map_err(|e| e.detail().to_owned())?;
         let mut all = Vec::new();
         while let Some(piece) = content.next().await {
             all.extend_from_slice(&piece?);
@@ -160,7 +160,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_members_of_a_body_are_decompressed() {
-        let (one, two) = (vec![b'1'; 100_000], b"two".to_vec());
+        let one = vec![b'1'; 100_000];
+        let two = b"two".to_vec();
         let both = [one.clone(), two.clone()].concat();
         for (coding, first, second) in [
             ("gzip", gzip(&one).await, gzip(&two).await),
@@ -179,7 +180,8 @@ mod tests {
             ("gzip", gzip(b"value").await),
             ("zstd", zstd(b"value").await),
         ] {
-            let (half, trailing) = (whole[..whole.len() / 2].to_vec(), b"garbage".to_vec());
+            let half = whole[..whole.len() / 2].to_vec();
+            let trailing = b"garbage".to_vec();
             for damaged in [
                 Vec::new(),
                 half,

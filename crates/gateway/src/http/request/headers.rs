@@ -1,4 +1,4 @@
-//! Reads the headers that describe a value.
+//! Parses the headers that describe a value: content type, user metadata and causal context.
 
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -10,7 +10,7 @@ use quorate_protocol::{META_BYTES_MAX, Rejection};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::tags::{CONTEXT, NO_VALUE};
 
-/// The prefix of headers with metadata.
+/// The name prefix of user metadata headers.
 pub(crate) const META_PREFIX: &str = "quorate-meta-";
 
 /// The content type and metadata of a value.
@@ -20,11 +20,11 @@ pub(crate) struct ValueMetadata {
     pub(crate) meta: Vec<(String, String)>,
 }
 
-/// Reads the content type and metadata of a put.
-pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
+/// Parses the content type and user metadata of a put.
+pub(crate) fn parse_metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
     let mut metadata = ValueMetadata::default();
     if let Some(value) = headers.get(CONTENT_TYPE) {
-        let text = printable(&CONTENT_TYPE, value)?;
+        let text = require_printable_ascii(&CONTENT_TYPE, value)?;
         if !text.is_empty() {
             metadata.content_type = Some(text.to_owned());
         }
@@ -63,37 +63,39 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
     Ok(metadata)
 }
 
-/// Reads the context that a client sends back.
-pub(crate) fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
-    let open = |value: &HeaderValue| open_context("header 'quorate-context'", value.as_bytes());
-    headers.get(CONTEXT).map(open).transpose()
+/// Parses the causal context in the `Quorate-Context` header.
+pub(crate) fn context_from_header(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
+    headers
+        .get(CONTEXT)
+        .map(|value| decode_context("header 'quorate-context'", value.as_bytes()))
+        .transpose()
 }
 
-/// Reads the context in a JSON document.
-pub(crate) fn decode_context(text: &str) -> Result<Bytes, Problem> {
-    open_context("field 'context'", text.as_bytes())
+/// Decodes the `context` field of a JSON document.
+pub(crate) fn decode_context_field(text: &str) -> Result<Bytes, Problem> {
+    decode_context("field 'context'", text.as_bytes())
 }
 
-/// Decodes a context. `what` names its place in the request.
-pub(crate) fn open_context(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
-    // An empty text is usually a variable that was not set.
+/// Decodes a causal context. `source` names the header or field, for error messages.
+pub(crate) fn decode_context(source: &str, text: &[u8]) -> Result<Bytes, Problem> {
+    // An empty string usually comes from an unset variable in the client.
     if text.is_empty() {
         return Err(Problem::new(
             ProblemKind::BadContext,
             format!(
-                "{what} is empty; expected a causal context or 'none' (omit for a blind write)."
+                "{source} is empty; expected a causal context or 'none' (omit for a blind write)."
             ),
         ));
     }
     if text == NO_VALUE.as_bytes() {
         return Ok(Bytes::new());
     }
-    decode(what, text)
+    decode_token(source, text)
 }
 
-/// Decodes a token that nodes have created and clients send back. `what` names its place in the
-/// request.
-pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
+/// Decodes a base64url token that a node issued earlier. `source` names the header or field, for
+/// error messages.
+pub(crate) fn decode_token(source: &str, text: &[u8]) -> Result<Bytes, Problem> {
     URL_SAFE_NO_PAD
         .decode(text)
         .map(Bytes::from)
@@ -101,19 +103,22 @@ pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
             Problem::new(
                 ProblemKind::BadContext,
                 format!(
-                    "invalid {what}: expected unpadded base64url ({error}); pass the value from \
+                    "invalid {source}: expected unpadded base64url ({error}); pass the value from \
                      a previous response unchanged."
                 ),
             )
         })
 }
 
-/// Encodes a context for headers and documents.
+/// Encodes a causal context for a header or a JSON document.
 pub(crate) fn encode_context(context: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(context)
 }
 
-fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
+fn require_printable_ascii<'a>(
+    name: &HeaderName,
+    value: &'a HeaderValue,
+) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::malformed(format!(
             "invalid header '{name}': expected printable ASCII; use percent-encoding or base64."
@@ -125,8 +130,12 @@ fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, P
 /// without a CORS preflight.
 pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
     let declared = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-    let media_type = declared.unwrap_or_default().split(|b| *b == b';').next();
-    let media_type = media_type.unwrap_or_default().trim_ascii();
+    let media_type = declared
+        .unwrap_or_default()
+        .split(|b| *b == b';')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii();
     if media_type.eq_ignore_ascii_case(b"application/json") {
         return Ok(());
     }
@@ -153,7 +162,7 @@ mod tests {
 
     #[test]
     fn content_type_and_metadata_are_kept_in_order() {
-        let metadata = metadata(&headers(&[
+        let metadata = parse_metadata(&headers(&[
             ("content-type", b"text/plain; charset=utf-8"),
             ("Quorate-Meta-Zeta", b"1"),
             ("x-other", b"no"),
@@ -183,28 +192,30 @@ mod tests {
                 ProblemKind::TooLarge,
             ),
         ] {
-            let problem = metadata(&headers(pairs)).unwrap_err();
+            let problem = parse_metadata(&headers(pairs)).unwrap_err();
             assert_eq!(problem.kind(), kind, "{problem:?}");
         }
-        assert!(metadata(&headers(&[("quorate-meta-a", &[b'x'; META_BYTES_MAX - 1])])).is_ok());
+        assert!(
+            parse_metadata(&headers(&[("quorate-meta-a", &[b'x'; META_BYTES_MAX - 1])])).is_ok()
+        );
     }
 
     #[test]
     fn contexts_round_trip() {
         let bytes = [0u8, 255, 254, 3, 62];
         let text = encode_context(&bytes);
-        let read = context(&headers(&[("quorate-context", text.as_bytes())])).unwrap();
+        let read = context_from_header(&headers(&[("quorate-context", text.as_bytes())])).unwrap();
         assert_eq!(read.as_deref(), Some(&bytes[..]));
-        assert_eq!(context(&HeaderMap::new()).unwrap(), None);
-        let none = context(&headers(&[("quorate-context", b"none")])).unwrap();
+        assert_eq!(context_from_header(&HeaderMap::new()).unwrap(), None);
+        let none = context_from_header(&headers(&[("quorate-context", b"none")])).unwrap();
         assert_eq!(none, Some(Bytes::new()));
-        assert_eq!(decode_context("none").unwrap(), Bytes::new());
+        assert_eq!(decode_context_field("none").unwrap(), Bytes::new());
     }
 
     #[test]
     fn malformed_contexts_are_rejected() {
         for bad in [&b""[..], b"AA==", b"a+b/", b"A", b"not base64!", b"\xff"] {
-            let problem = context(&headers(&[("quorate-context", bad)])).unwrap_err();
+            let problem = context_from_header(&headers(&[("quorate-context", bad)])).unwrap_err();
             assert_eq!(problem.kind(), ProblemKind::BadContext, "{bad:?}");
         }
     }

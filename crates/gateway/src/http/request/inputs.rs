@@ -1,10 +1,10 @@
-//! Input validation by an allowlist: an input has its effect, or the request is rejected.
+//! Allowlist validation of request inputs: every input either takes effect or causes a rejection.
 //!
-//! Each route declares its [`InputSpec`]. Every other header that has a meaning in the API is
-//! rejected before the handler runs, and so are a query and a body that the route does not read.
-//! `params` checks the names in a query, and `json_body` rejects `null` and repeated members.
+//! Each route declares an [`InputSpec`]. Any other API header is rejected before the handler runs,
+//! as is a query or body that the route does not read. `params` checks parameter names, and
+//! `json_body` rejects `null` and duplicate members.
 //!
-//! Headers without a meaning in the API pass, because browsers and proxies add their own.
+//! Headers that are not part of the API are ignored, because browsers and proxies add their own.
 
 use std::time::Duration;
 
@@ -37,14 +37,14 @@ pub(crate) enum Header {
     ContentEncoding,
     /// Unsupported. Ignoring it would let the client assume that a write is safe to retry.
     IdempotencyKey,
-    /// Every route takes it.
+    /// A header that every route accepts.
     Common,
-    /// No route takes it. It may be a typo, or a header of responses.
+    /// A header that no route accepts, such as a misspelled name or a response header.
     Unknown,
 }
 
 impl Header {
-    fn of(name: &HeaderName) -> Option<Header> {
+    fn classify(name: &HeaderName) -> Option<Header> {
         Some(match name.as_str() {
             "if-match" => Header::IfMatch,
             "if-none-match" => Header::IfNoneMatch,
@@ -66,14 +66,14 @@ impl Header {
         })
     }
 
-    /// Whether its value is a list. The handler then reads all its lines.
+    /// Whether the header's value is a list, in which case the handler reads all its occurrences.
     fn is_list(self) -> bool {
         use Header::{ContentEncoding, IfMatch, IfNoneMatch, Session};
         matches!(self, IfMatch | IfNoneMatch | Session | ContentEncoding)
     }
 
-    /// The problem for a route that does not take it.
-    fn rejection(self, name: &HeaderName) -> Problem {
+    /// Returns the problem for sending this header to a route that does not accept it.
+    fn not_accepted_problem(self, name: &HeaderName) -> Problem {
         use ProblemKind::{Malformed, NotSupported};
         let (kind, remedy) = match self {
             Header::IfMatch | Header::IfNoneMatch => (
@@ -115,14 +115,14 @@ impl Header {
     }
 }
 
-/// Which query parameters a route takes.
+/// Which query parameters a route accepts.
 #[derive(Clone, Copy, Debug, Default)]
 enum QueryPolicy {
     #[default]
     None,
-    /// Only the inputs that have no meaning in the API.
+    /// Accepts only parameters that are not part of the API.
     Unknown,
-    /// The handler checks them.
+    /// The handler validates the parameters.
     Parsed,
 }
 
@@ -139,38 +139,38 @@ impl InputSpec {
         InputSpec { headers, ..self }
     }
 
-    /// The handler reads the query with `params`.
+    /// Accepts a query, which the handler parses with `params`.
     pub(crate) fn query(mut self) -> Self {
         self.query = QueryPolicy::Parsed;
         self
     }
 
-    /// Parameters without a meaning in the API pass, because monitors add cache busters.
-    pub(crate) fn unknown_parameters(mut self) -> Self {
+    /// Ignores parameters that are not part of the API, because monitors add cache busters.
+    pub(crate) fn ignore_unknown_parameters(mut self) -> Self {
         self.query = QueryPolicy::Unknown;
         self
     }
 
-    /// The handler reads the body.
+    /// Accepts a body, which the handler reads.
     pub(crate) fn body(mut self) -> Self {
         self.has_body = true;
         self
     }
 
-    /// Rejects a request with any other input, or with a repeated header. `patience` is how long to
+    /// Rejects a request with an undeclared input or a duplicate header. `wait_max` is how long to
     /// wait for the end of a body that must be empty.
     pub(crate) async fn check(
         self,
         parts: &Parts,
         body: &mut Body,
-        patience: Duration,
+        wait_max: Duration,
     ) -> Result<(), Problem> {
         for name in parts.headers.keys() {
-            let Some(header) = Header::of(name) else {
+            let Some(header) = Header::classify(name) else {
                 continue;
             };
-            if !self.takes(header, &parts.method) {
-                return Err(header.rejection(name));
+            if !self.accepts_header(header, &parts.method) {
+                return Err(header.not_accepted_problem(name));
             }
             if !header.is_list() && parts.headers.get_all(name).iter().nth(1).is_some() {
                 return Err(Problem::malformed(format!(
@@ -180,11 +180,11 @@ impl InputSpec {
         }
         request_id::check(&parts.headers)?;
         match self.query {
-            QueryPolicy::None => _ = params::at_most_one(parts.uri.query(), &[])?,
-            QueryPolicy::Unknown => params::reject_known(parts.uri.query())?,
+            QueryPolicy::None => _ = params::parse_single(parts.uri.query(), &[])?,
+            QueryPolicy::Unknown => params::reject_api_parameters(parts.uri.query())?,
             QueryPolicy::Parsed => {}
         }
-        if !self.has_body && !body::is_empty(body, patience).await {
+        if !self.has_body && !body::is_empty(body, wait_max).await {
             return Err(Problem::malformed(
                 "unexpected request body; pass options as query parameters or headers.",
             ));
@@ -192,11 +192,12 @@ impl InputSpec {
         Ok(())
     }
 
-    fn takes(self, header: Header, method: &Method) -> bool {
+    fn accepts_header(self, header: Header, method: &Method) -> bool {
         match header {
             Header::Common => true,
             Header::ContentEncoding => self.has_body,
-            // Caches send it by themselves. Without a date, every response counts as modified.
+            // Caches add this header automatically. Responses have no modification date, so they
+            // always count as modified.
             Header::IfModifiedSince => method.is_safe(),
             // Reads are always safe to retry.
             Header::IdempotencyKey => method.is_safe(),
@@ -205,23 +206,23 @@ impl InputSpec {
     }
 }
 
-/// Whether a write has a use for `r` and `pr`.
+/// Whether a write begins with a quorum read, and therefore uses `r` and `pr`.
 pub(crate) fn begins_with_read(write: &KeyWrite) -> bool {
     write.begins_with_read(|encoded: &Bytes, has_context| {
         Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
     })
 }
 
-/// Rejects `r` and `pr`, unless the request `reads`.
+/// Rejects `r` and `pr` unless the request performs a read.
 pub(crate) fn check_read_quorums(
     options: &Options,
-    reads: impl FnOnce() -> bool,
+    performs_read: impl FnOnce() -> bool,
 ) -> Result<(), ParamError> {
-    let why = "only valid for reads, conditional writes, bounded increments and removals without a \
-         causal context";
-    let given = [("r", options.r), ("pr", options.pr)];
-    match given.into_iter().find(|(_, quorum)| quorum.is_some()) {
-        Some((name, _)) if !reads() => Err(ParamError::NoEffect { name, why }),
+    let reason = "only valid for reads, conditional writes, bounded increments and removals \
+         without a causal context";
+    let quorums = [("r", options.r), ("pr", options.pr)];
+    match quorums.into_iter().find(|(_, quorum)| quorum.is_some()) {
+        Some((name, _)) if !performs_read() => Err(ParamError::NoEffect { name, why: reason }),
         _ => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
-//! Parses the JSON bodies of requests strictly.
+//! Strict parsing of JSON request bodies.
 //!
-//! No body of the API has a `null`, and no object has a member twice. A lenient parser would drop
-//! such a member, which may be a condition.
+//! The API allows neither `null` nor duplicate members. A lenient parser would silently drop such a
+//! member, which may be a write condition.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ pub(crate) async fn parse<T: Send + 'static>(
     let is_small = document.len() <= INLINE_PARSE_BYTES_MAX;
     let parse = move || {
         if exceeds_item_limit(&document) {
-            Err(too_many())
+            Err(too_many_items_problem())
         } else {
             parse(&document)
         }
@@ -47,25 +47,26 @@ pub(crate) async fn parse<T: Send + 'static>(
         })
 }
 
-/// Decodes a body. `example` is a valid one, for errors.
+/// Parses a body as a JSON object. `example` is a valid body to show in error messages.
 ///
 /// # Errors
-/// A problem, if it is not a JSON object, or has a `null` or a repeated member at any depth.
-pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
-    let not = |what: &str| {
+/// Fails if the body is not a JSON object, or contains a `null` or a duplicate member at any depth.
+pub(crate) fn parse_object(document: &[u8], example: &str) -> Result<Json, Problem> {
+    let body_is_not = |expected: &str| {
         Problem::malformed(format!(
-            "request body is not {what}; expected an object such as {example}."
+            "request body is not {expected}; expected an object such as {example}."
         ))
     };
     let mut parser = serde_json::Deserializer::from_slice(document);
     let json = match serde_path_to_error::deserialize(&mut parser) {
         Ok(StrictJson(json)) => json,
         Err(error) if error.inner().is_data() => {
-            let at = match error.path().to_string() {
+            let location = match error.path().to_string() {
                 path if path == "." => "body".to_owned(),
                 path => shorten(&path),
             };
-            let problem = Problem::malformed(format!("{at}: {}.", error.inner())).with("at", at);
+            let problem =
+                Problem::malformed(format!("{location}: {}.", error.inner())).with("at", location);
             return Err(match error.path().iter().take(2).collect::<Vec<_>>()[..] {
                 [Segment::Map { key }, Segment::Seq { index }] if key == "ops" => {
                     problem.with("index", *index)
@@ -73,16 +74,16 @@ pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
                 _ => problem,
             });
         }
-        Err(error) => return Err(not(&format!("JSON: {}", error.inner()))),
+        Err(error) => return Err(body_is_not(&format!("JSON: {}", error.inner()))),
     };
     match parser.end() {
-        Err(error) => Err(not(&format!("JSON: {error}"))),
+        Err(error) => Err(body_is_not(&format!("JSON: {error}"))),
         Ok(()) if json.is_object() => Ok(json),
-        Ok(()) => Err(not("an object")),
+        Ok(()) => Err(body_is_not("an object")),
     }
 }
 
-/// JSON without `null` and without repeated members.
+/// A JSON value without `null` or duplicate members.
 struct StrictJson(Json);
 
 impl<'de> Deserialize<'de> for StrictJson {
@@ -116,28 +117,28 @@ impl<'de> Visitor<'de> for StrictVisitor {
         ))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut given: A) -> Result<Json, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Json, A::Error> {
         let mut items = Vec::new();
-        while let Some(StrictJson(item)) = given.next_element()? {
+        while let Some(StrictJson(item)) = seq.next_element()? {
             items.push(item);
         }
         Ok(Json::Array(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut given: A) -> Result<Json, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Json, A::Error> {
         let mut members = Map::new();
-        while let Some(name) = given.next_key::<String>()? {
+        while let Some(name) = map.next_key::<String>()? {
             if members.contains_key(&name) {
-                let why = format!("field '{}' specified more than once", shorten(&name));
-                return Err(de::Error::custom(why));
+                let message = format!("field '{}' specified more than once", shorten(&name));
+                return Err(de::Error::custom(message));
             }
-            members.insert(name, given.next_value::<StrictJson>()?.0);
+            members.insert(name, map.next_value::<StrictJson>()?.0);
         }
         Ok(Json::Object(members))
     }
 }
 
-fn too_many() -> Problem {
+fn too_many_items_problem() -> Problem {
     Problem::malformed(format!(
         "too many elements and fields in request body (limit {NAMED_MAX}); split the request."
     ))

@@ -1,4 +1,4 @@
-//! Reads bucket and key from the raw path of a URL.
+//! Extracts the bucket and key from a raw URL path.
 
 use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX};
 
@@ -20,7 +20,7 @@ pub(crate) enum KeyRoute {
     Locks,
 }
 
-/// A path on one of these routes, with its parts not decoded yet.
+/// A path on a [`KeyRoute`], whose bucket and key are still percent-encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KeyPath<'a> {
     pub(crate) route: KeyRoute,
@@ -36,8 +36,8 @@ pub(crate) struct Target {
 }
 
 impl<'a> KeyPath<'a> {
-    /// Splits a raw path. Returns `None` if it has another form. The bucket ends at the first
-    /// slash. The key is everything after `/keys/`, with any slashes, dots and empty segments.
+    /// Splits a raw path, or returns `None` if it is not a key path. The bucket ends at the first
+    /// slash. The key is everything after `/keys/`, including slashes, dots and empty segments.
     pub(crate) fn split(path: &'a str) -> Option<Self> {
         let (bucket, rest) = path.strip_prefix(BUCKETS)?.split_once('/')?;
         let (route, key) = rest.split_once('/')?;
@@ -51,40 +51,40 @@ impl<'a> KeyPath<'a> {
         Some(KeyPath { route, bucket, key })
     }
 
-    /// Decodes both parts and checks their lengths.
+    /// Percent-decodes the bucket and key, and checks their lengths.
     pub(crate) fn decode(self) -> Result<Target, Problem> {
-        let bucket = bounded("bucket name", self.bucket, BUCKET_BYTES_MAX)?;
-        let key = bounded("key", self.key, KEY_BYTES_MAX)?;
+        let bucket = decode_segment("bucket name", self.bucket, BUCKET_BYTES_MAX)?;
+        let key = decode_segment("key", self.key, KEY_BYTES_MAX)?;
         Ok(Target { bucket, key })
     }
 }
 
-/// Decodes a part of a path and checks its length.
-pub(crate) fn bounded(what: &str, sent: &str, limit: usize) -> Result<String, Problem> {
-    let text = percent::decode(sent).map_err(|e| undecodable(what, e))?;
-    check_length(what, &text, limit)?;
+/// Percent-decodes a path segment and checks its length. `label` names it in error messages.
+pub(crate) fn decode_segment(label: &str, encoded: &str, limit: usize) -> Result<String, Problem> {
+    let text = percent::decode(encoded).map_err(|e| invalid_encoding_problem(label, e))?;
+    check_length(label, &text, limit)?;
     Ok(text)
 }
 
-/// Checks the lengths of a bucket name and a key that were not in a path.
-pub(crate) fn check(bucket: &str, key: &str) -> Result<(), Problem> {
+/// Checks the lengths of a bucket name and key that come from a request body.
+pub(crate) fn check_lengths(bucket: &str, key: &str) -> Result<(), Problem> {
     check_length("bucket name", bucket, BUCKET_BYTES_MAX)?;
     check_length("key", key, KEY_BYTES_MAX)
 }
 
-/// The bucket in a path of the form `/v1/buckets/B/keys`, not decoded yet.
-pub(crate) fn bucket_of_keys(path: &str) -> Option<&str> {
+/// Returns the percent-encoded bucket name from a path of the form `/v1/buckets/B/keys`.
+pub(crate) fn parse_listing_path(path: &str) -> Option<&str> {
     let (bucket, rest) = path.strip_prefix(BUCKETS)?.split_once('/')?;
     (rest == "keys").then_some(bucket)
 }
 
-fn undecodable(what: &str, error: PercentError) -> Problem {
+fn invalid_encoding_problem(label: &str, error: PercentError) -> Problem {
     Problem::malformed(format!(
-        "invalid {what} in path: {error}; expected percent-encoded UTF-8."
+        "invalid {label} in path: {error}; expected percent-encoded UTF-8."
     ))
 }
 
-fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
+fn check_length(label: &str, text: &str, limit: usize) -> Result<(), Problem> {
     let size = text.len();
     if (1..=limit).contains(&size) {
         return Ok(());
@@ -96,7 +96,7 @@ fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
     };
     Err(Problem::new(
         ProblemKind::InvalidArgument,
-        format!("{what} is {found}; expected 1 to {limit} bytes of UTF-8 after percent-decoding."),
+        format!("{label} is {found}; expected 1 to {limit} bytes of UTF-8 after percent-decoding."),
     ))
 }
 
@@ -104,7 +104,7 @@ fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
 mod tests {
     use super::*;
 
-    fn target(path: &str) -> (String, String) {
+    fn bucket_and_key(path: &str) -> (String, String) {
         let target = KeyPath::split(path).unwrap().decode().unwrap();
         (target.bucket, target.key)
     }
@@ -123,7 +123,11 @@ mod tests {
             ("/v1/buckets/b/keys/keys/x", "b", "keys/x"),
             ("/v1/buckets/b/keys/a+b", "b", "a+b"),
         ] {
-            assert_eq!(target(path), (bucket.to_owned(), key.to_owned()), "{path}");
+            assert_eq!(
+                bucket_and_key(path),
+                (bucket.to_owned(), key.to_owned()),
+                "{path}"
+            );
         }
     }
 
@@ -150,7 +154,7 @@ mod tests {
     #[test]
     fn lengths_count_decoded_bytes() {
         let long = format!("/v1/buckets/b/keys/{}", "%C3%BC".repeat(512));
-        assert_eq!(target(&long).1.len(), 1024);
+        assert_eq!(bucket_and_key(&long).1.len(), 1024);
         let longer = format!("{long}x");
         let rejected = KeyPath::split(&longer).unwrap().decode().unwrap_err();
         assert_eq!(rejected.kind(), ProblemKind::InvalidArgument);

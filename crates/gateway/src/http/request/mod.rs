@@ -1,4 +1,4 @@
-//! Reads the parts of a request: path, parameters, headers and body.
+//! Parses the parts of a request: path, parameters, headers and body.
 
 pub(crate) mod accept;
 pub(crate) mod body;

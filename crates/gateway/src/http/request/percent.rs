@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 use thiserror::Error;
 
-/// Why a text cannot be decoded.
+/// The reason why percent-decoding failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub(crate) enum PercentError {
     /// A percent sign without two hexadecimal digits after it.
@@ -14,14 +14,14 @@ pub(crate) enum PercentError {
     NotUtf8(usize),
 }
 
-/// Decodes once: `%252F` becomes `%2F`, not `/`. A malformed escape is an error. If it were kept as
-/// text, a typing mistake would silently name another key.
+/// Decodes exactly once: `%252F` becomes `%2F`, not `/`. A malformed escape is an error, because
+/// keeping it literally would let a typo silently address a different key.
 pub(crate) fn decode(text: &str) -> Result<String, PercentError> {
     let bytes = text.as_bytes();
-    for (at, _) in bytes.iter().enumerate().filter(|(_, byte)| **byte == b'%') {
-        let digits = bytes.get(at + 1..at + 3);
+    for (index, _) in bytes.iter().enumerate().filter(|(_, byte)| **byte == b'%') {
+        let digits = bytes.get(index + 1..index + 3);
         if !digits.is_some_and(|pair| pair.iter().all(u8::is_ascii_hexdigit)) {
-            return Err(PercentError::Incomplete(at));
+            return Err(PercentError::Incomplete(index));
         }
     }
     match percent_decode_str(text).decode_utf8() {
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn incomplete_escapes_are_rejected() {
-        for (text, at) in [
+        for (text, index) in [
             ("%", 0),
             ("a%", 1),
             ("a%2", 1),
@@ -53,7 +53,7 @@ mod tests {
             ("%+1", 0),
             ("%ü", 0),
         ] {
-            assert_eq!(decode(text), Err(PercentError::Incomplete(at)), "{text}");
+            assert_eq!(decode(text), Err(PercentError::Incomplete(index)), "{text}");
         }
     }
 

@@ -8,36 +8,38 @@ use axum::http::request::Parts;
 
 use super::conditions;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::tags::uncompressed;
+use crate::http::tags::strip_compressed_suffix;
 
 /// The part of a value that a get returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum ContentSelection<'a> {
-    /// Nothing: the client has the value already, under this entity tag.
+    /// No content: the client has already cached the value under this entity tag.
     NotModified(&'a str),
     /// All bytes.
     Whole,
-    /// These bytes, at least one.
+    /// A non-empty byte range.
     Partial(Range<usize>),
-    /// Nothing: the range begins after the last byte.
+    /// No content: the range begins after the last byte.
     Unsatisfiable,
 }
 
 impl<'a> ContentSelection<'a> {
-    /// The selection of a request, for a value with this entity tag and this size in bytes.
+    /// Evaluates a request's conditions and range against a value's entity tag and size in bytes.
     pub(crate) fn new(parts: &'a Parts, tag: &'a str, size: usize) -> Result<Self, Problem> {
-        Ok(match known(&parts.headers, tag)? {
-            Some(known) => ContentSelection::NotModified(known),
-            None => range(parts, tag, size).unwrap_or(ContentSelection::Whole),
+        Ok(match check_conditions(&parts.headers, tag)? {
+            Some(cached_tag) => ContentSelection::NotModified(cached_tag),
+            None => select_range(parts, tag, size).unwrap_or(ContentSelection::Whole),
         })
     }
 }
 
-/// Checks the conditions and the range of a get, before it is sent.
-pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
+/// Validates the conditional and range headers of a get before it is sent to the backend.
+pub(crate) fn check_syntax(headers: &HeaderMap) -> Result<(), Problem> {
     conditions::check_syntax(headers)?;
     let range = headers.get(RANGE).map(|range| range.to_str().unwrap_or(""));
-    if range.is_some_and(|range| !is_unsupported(range)) && ByteRange::of(headers).is_none() {
+    if range.is_some_and(|range| !is_unsupported_range(range))
+        && ByteRange::parse(headers).is_none()
+    {
         return Err(Problem::malformed(
             "invalid header 'range': expected a byte range such as bytes=0-99.",
         ));
@@ -45,16 +47,16 @@ pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Whether a `Range` header has another unit than bytes, or several ranges. The response is then
+/// Whether a `Range` header uses a unit other than bytes, or several ranges. The response is then
 /// the whole value with status 200 (RFC 9110, section 14.2).
-fn is_unsupported(range: &str) -> bool {
+fn is_unsupported_range(range: &str) -> bool {
     let parts = range.split_once('=');
     parts.is_some_and(|(unit, ranges)| !unit.eq_ignore_ascii_case("bytes") || ranges.contains(','))
 }
 
-/// Checks the conditions of a get of siblings. They have no entity tag, so only `*` matches.
+/// Evaluates `If-Match` for a key with siblings. They have no entity tag, so only `*` matches.
 pub(crate) fn check_siblings(headers: &HeaderMap) -> Result<(), Problem> {
-    if given(headers, IF_MATCH).any(|given| given != "*") {
+    if entity_tags(headers, IF_MATCH).any(|tag| tag != "*") {
         return Err(Problem::new(
             ProblemKind::ConditionFailed,
             "precondition 'if-match' failed: key has siblings.",
@@ -63,39 +65,46 @@ pub(crate) fn check_siblings(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Checks the conditions of a get of a value with this entity tag. If the client has the value
-/// already, returns the tag under which it does.
+/// Evaluates a get's conditions against the value's entity tag. If the client has already cached
+/// the value, returns the matching tag.
 ///
 /// # Errors
-/// A problem, if the client requires another value.
-pub(crate) fn known<'a>(headers: &'a HeaderMap, tag: &'a str) -> Result<Option<&'a str>, Problem> {
-    let mut required = given(headers, IF_MATCH);
-    if headers.contains_key(IF_MATCH) && !required.any(|given| is_tag_of(given, tag)) {
+/// Fails if `If-Match` does not match the value.
+pub(crate) fn check_conditions<'a>(
+    headers: &'a HeaderMap,
+    tag: &'a str,
+) -> Result<Option<&'a str>, Problem> {
+    let mut required = entity_tags(headers, IF_MATCH);
+    if headers.contains_key(IF_MATCH) && !required.any(|candidate| tag_matches(candidate, tag)) {
         return Err(Problem::new(
             ProblemKind::ConditionFailed,
             format!("precondition 'if-match' failed: current ETag is {tag}."),
         ));
     }
     // The weak comparison is enough here.
-    let mut known = given(headers, IF_NONE_MATCH).map(|tag| tag.strip_prefix("W/").unwrap_or(tag));
-    Ok(match known.find(|given| is_tag_of(given, tag)) {
+    let cached = entity_tags(headers, IF_NONE_MATCH)
+        .map(|candidate| candidate.strip_prefix("W/").unwrap_or(candidate))
+        .find(|candidate| tag_matches(candidate, tag));
+    Ok(match cached {
         Some("*") => Some(tag),
-        known => known,
+        cached => cached,
     })
 }
 
-/// The entity tags in all lines of a header. Splitting at commas is enough, because the tags of
-/// this gateway contain none.
-fn given(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter();
-    let lines = lines.filter_map(|line| line.to_str().ok());
+/// Returns the entity tags from all occurrences of a header. Splitting at commas is sufficient,
+/// because the gateway's tags contain none.
+fn entity_tags(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim)
 }
 
-/// Whether a client's entity tag stands for the value with this tag, compressed or not.
-fn is_tag_of(given: &str, tag: &str) -> bool {
-    let text = given.strip_suffix('"').map(uncompressed);
-    given == "*" || (text.is_some() && text == tag.strip_suffix('"'))
+/// Whether a client's entity tag identifies the value with `tag`, in compressed or original form.
+fn tag_matches(candidate: &str, tag: &str) -> bool {
+    let text = candidate.strip_suffix('"').map(strip_compressed_suffix);
+    candidate == "*" || (text.is_some() && text == tag.strip_suffix('"'))
 }
 
 /// The positions in a `Range` header.
@@ -105,11 +114,11 @@ enum ByteRange {
 }
 
 impl ByteRange {
-    /// `None` unless the request has exactly one valid range.
-    fn of(headers: &HeaderMap) -> Option<ByteRange> {
+    /// Parses the `Range` header. Returns `None` unless it contains exactly one valid range.
+    fn parse(headers: &HeaderMap) -> Option<ByteRange> {
         let (unit, range) = headers.get(RANGE)?.to_str().ok()?.split_once('=')?;
         let (first, last) = range.trim().split_once('-')?;
-        let range = match (position(first)?, position(last)?) {
+        let range = match (parse_bound(first)?, parse_bound(last)?) {
             (Some(first), Some(last)) if last < first => return None,
             (Some(first), last) => ByteRange::From { first, last },
             (None, length) => ByteRange::Suffix { length: length? },
@@ -118,14 +127,15 @@ impl ByteRange {
     }
 }
 
-/// The selection of the `Range` header. `None` if the response is the whole value.
-fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<ContentSelection<'a>> {
-    let range = ByteRange::of(&parts.headers)?;
-    // A range is a part of the original bytes. It cannot complete a compressed value. So only the
-    // tag of the original bytes matches.
+/// Applies the `Range` header. Returns `None` if the response is the whole value.
+fn select_range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<ContentSelection<'a>> {
+    let range = ByteRange::parse(&parts.headers)?;
+    // A range refers to the uncompressed bytes and cannot resume a compressed download, so only the
+    // uncompressed value's tag matches.
     let condition = parts.headers.get(IF_RANGE);
     let has_original = !parts.headers.contains_key(IF_MATCH)
-        || given(&parts.headers, IF_MATCH).any(|given| given == "*" || given == tag);
+        || entity_tags(&parts.headers, IF_MATCH)
+            .any(|candidate| candidate == "*" || candidate == tag);
     let applies =
         has_original && condition.is_none_or(|condition| condition.as_bytes() == tag.as_bytes());
     match range {
@@ -143,12 +153,16 @@ fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<ContentSelection<'
     }
 }
 
-/// A position in a range, or `Some(None)` if it is left out. `None` if it is malformed. A number
-/// that is too large for `usize` is valid, and lies beyond every value.
-fn position(text: &str) -> Option<Option<usize>> {
-    let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
-    let number = || text.parse().unwrap_or(usize::MAX);
-    is_number.then(|| (!text.is_empty()).then(number))
+/// Parses one bound of a range. Returns `Some(None)` if it is omitted, and `None` if it is
+/// malformed. A number too large for `usize` is valid, and saturates.
+fn parse_bound(text: &str) -> Option<Option<usize>> {
+    if text.is_empty() {
+        return Some(None);
+    }
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(Some(text.parse().unwrap_or(usize::MAX)))
 }
 
 #[cfg(test)]
@@ -157,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn parts(method: Method, headers: &[(HeaderName, &str)]) -> Parts {
+    fn request_parts(method: Method, headers: &[(HeaderName, &str)]) -> Parts {
         let mut request = Request::builder().method(method);
         for (name, value) in headers {
             request = request.header(name, *value);
@@ -166,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn byte_ranges_are_parsed_and_clamped() {
         use ContentSelection::{Partial, Unsatisfiable, Whole};
         for (range, size, expected) in [
             ("bytes=0-4", 10, Partial(0..5)),
@@ -181,7 +195,7 @@ mod tests {
             ("bytes=0-", 0, Unsatisfiable),
             ("bytes=-1", 0, Whole),
         ] {
-            let get = parts(Method::GET, &[(RANGE, range)]);
+            let get = request_parts(Method::GET, &[(RANGE, range)]);
             let selected = ContentSelection::new(&get, "\"a:1\"", size);
             assert_eq!(selected, Ok(expected), "{range}");
         }
@@ -193,13 +207,13 @@ mod tests {
             "bytes=--1",
             "0-4",
         ] {
-            let get = parts(Method::GET, &[(RANGE, range)]);
-            assert!(check(&get.headers).is_err(), "{range}");
+            let get = request_parts(Method::GET, &[(RANGE, range)]);
+            assert!(check_syntax(&get.headers).is_err(), "{range}");
         }
     }
 
     #[test]
-    fn conditions() {
+    fn conditional_headers_select_the_content() {
         use ContentSelection::{NotModified, Partial, Whole};
         let tag = "\"a:1\"";
         let date = "Thu, 01 Jan 1970 00:00:00 GMT";
@@ -224,7 +238,7 @@ mod tests {
             (IF_RANGE, "W/\"a:1\"", Some(Whole)),
             (IF_RANGE, date, Some(Whole)),
         ] {
-            let get = parts(Method::GET, &[(name.clone(), value), (RANGE, "bytes=2-2")]);
+            let get = request_parts(Method::GET, &[(name.clone(), value), (RANGE, "bytes=2-2")]);
             let selected = ContentSelection::new(&get, tag, 10);
             assert_eq!(selected.ok(), expected, "{name}: {value}");
         }

@@ -4,16 +4,16 @@ use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use quorate_protocol::Trace;
 
-/// The trace of this request: the client's, or the one that the gateway began.
-pub(crate) fn of(parts: &Parts) -> Option<Trace> {
+/// Returns the request's trace, which either the client or the gateway started.
+pub(crate) fn current(parts: &Parts) -> Option<Trace> {
     parts.extensions.get::<Trace>().copied()
 }
 
-/// The trace in the client's request. An invalid one is ignored, as the recommendation asks,
+/// Parses the client's `traceparent` header. An invalid one is ignored, as the W3C recommends,
 /// because a broken tracer must not break requests.
-pub(crate) fn given(headers: &HeaderMap) -> Option<Trace> {
-    let mut all = headers.get_all("traceparent").iter();
-    match (all.next(), all.next()) {
+pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Trace> {
+    let mut values = headers.get_all("traceparent").iter();
+    match (values.next(), values.next()) {
         (Some(only), None) => only.to_str().ok()?.parse().ok(),
         _ => None,
     }

@@ -1,8 +1,8 @@
 //! Compresses responses for clients that accept gzip or zstd.
 //!
-//! The node handles all requests on one thread. Compression is much slower than everything else
-//! that a response needs. So another thread compresses, one slice of one response at a time. A
-//! client that requests much text delays only other compressed responses.
+//! The node handles all requests on one thread, and compression is by far the slowest part of a
+//! response. It therefore runs on another thread, one slice of one response at a time, so a client
+//! that requests a lot of text delays only other compressed responses.
 
 use std::io::{self, Write as _};
 
@@ -20,70 +20,75 @@ use tokio::sync::Semaphore;
 
 use super::memory::{self, ResponseMemory, SharedBody};
 use super::render::EVENT_STREAM;
-use crate::http::slices::slices;
-use crate::http::tags::TAG_END;
+use crate::http::slices::stream_slices;
+use crate::http::tags::COMPRESSED_SUFFIX;
 
-/// Smaller responses are not compressed. The encoder would cost more than the network gains.
+/// Smaller responses are not compressed, because encoding would cost more than it saves.
 const SIZE_MIN: usize = 16 << 10;
 
-/// How many bytes are compressed at a time. This takes about a millisecond, after which other
-/// responses have their turn.
+/// How many bytes are compressed at a time. A slice takes about a millisecond, which keeps
+/// compression fair between responses.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// The memory of a zstd encoder, which needs more than a gzip encoder. It stays in use until the
-/// client has read the response.
+/// The memory reserved per encoder until the client has read the response. It is sized for zstd,
+/// which needs more than gzip.
 const ENCODER_BYTES: usize = 3 << 19;
 
-/// A task needs the permit to compress a slice. There is only one permit, so compression uses at
-/// most one processor core.
+/// Limits compression to one CPU core: a task must hold the only permit to compress a slice.
 static PERMIT: Semaphore = Semaphore::const_new(1);
 
-/// Compresses a response if that is worth it and the client accepts it. `request_headers` are the
-/// headers of the request.
+/// Compresses a response if that is worthwhile and the client accepts it.
 pub(crate) fn compress(
     request_headers: &HeaderMap,
     mut response: HttpResponse,
     memory: &ResponseMemory,
 ) -> HttpResponse {
-    if !is_worthwhile(&response) {
+    if !should_compress(&response) {
         return response;
     }
     let headers = response.headers_mut();
     headers.append(VARY, HeaderValue::from_static("accept-encoding"));
-    let Some((coding, encoder)) = Encoder::accepted(request_headers) else {
+    let Some((coding, encoder)) = Encoder::negotiate(request_headers) else {
         return response;
     };
-    // Without memory for an encoder, the response is sent as it is.
+    // If no memory is available for an encoder, the response is sent uncompressed.
     let Ok(memory) = memory.reserve(ENCODER_BYTES) else {
         return response;
     };
-    let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok());
-    let tag = tag.and_then(|tag| tag.strip_suffix('"'));
-    if let Some(Ok(tag)) = tag.map(|tag| HeaderValue::try_from(format!("{tag}{TAG_END}\""))) {
+    let unterminated_tag = headers
+        .get(ETAG)
+        .and_then(|tag| tag.to_str().ok())
+        .and_then(|tag| tag.strip_suffix('"'));
+    if let Some(tag) = unterminated_tag
+        && let Ok(tag) = HeaderValue::try_from(format!("{tag}{COMPRESSED_SUFFIX}\""))
+    {
         headers.insert(ETAG, tag);
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_RANGES);
     response.map(|body| {
-        let compressed = compressed(slices(body, SLICE_BYTES), encoder);
-        Body::from_stream(compressed.map(move |data| data.map(|data| memory.keep(data))))
+        let compressed = compress_slices(stream_slices(body, SLICE_BYTES), encoder);
+        Body::from_stream(compressed.map(move |data| data.map(|data| memory.attach_to(data))))
     })
 }
 
-/// An encoder, with the compressed bytes that were not taken yet.
+/// An encoder that buffers its output until [`Encoder::encode`] returns it.
 enum Encoder {
     Gzip(GzEncoder<Vec<u8>>),
     Zstd(zstd::Encoder<'static, Vec<u8>>),
 }
 
 impl Encoder {
-    /// The encoder for the best coding that the client accepts, and the name of this coding. With
-    /// weights (`gzip;q=0`), the client may prefer another coding, so it gets the response as it
-    /// is.
-    fn accepted(request_headers: &HeaderMap) -> Option<(&'static str, Encoder)> {
-        let accepted = request_headers.get_all(ACCEPT_ENCODING).iter();
-        let accepted: Vec<&str> = accepted.filter_map(|value| value.to_str().ok()).collect();
+    /// Returns the name of the best encoding that the client accepts, and an encoder for it. If the
+    /// header has weights (`gzip;q=0`), the client may prefer another encoding, so nothing is
+    /// compressed.
+    fn negotiate(request_headers: &HeaderMap) -> Option<(&'static str, Encoder)> {
+        let accepted: Vec<&str> = request_headers
+            .get_all(ACCEPT_ENCODING)
+            .iter()
+            .filter_map(|value| value.to_str().ok())
+            .collect();
         let accepted = accepted.join(",").to_ascii_lowercase();
         if accepted.contains(';') {
             return None;
@@ -92,15 +97,15 @@ impl Encoder {
             let encoder = zstd::Encoder::new(Vec::new(), 1).ok()?;
             return Some(("zstd", Encoder::Zstd(encoder)));
         }
-        let gzip = || GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        accepted
-            .contains("gzip")
-            .then(|| ("gzip", Encoder::Gzip(gzip())))
+        if accepted.contains("gzip") {
+            let encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            return Some(("gzip", Encoder::Gzip(encoder)));
+        }
+        None
     }
 
-    /// Compresses a slice, so that the client can decompress all of it at once. After the last
-    /// slice, `None` ends the stream. Returns the compressed bytes, and the encoder for the next
-    /// slice.
+    /// Compresses and flushes a slice, so that the client can decompress it immediately. `None`
+    /// ends the stream. Returns the compressed bytes, and the encoder for the next slice.
     fn encode(self, slice: Option<Bytes>) -> io::Result<(Vec<u8>, Option<Encoder>)> {
         match (self, slice) {
             (Encoder::Gzip(mut encoder), Some(slice)) => {
@@ -122,7 +127,7 @@ impl Encoder {
 }
 
 /// Compresses the slices of a body on another thread.
-fn compressed(
+fn compress_slices(
     slices: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
     encoder: Encoder,
 ) -> impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static {
@@ -141,15 +146,15 @@ fn compressed(
     })
 }
 
-fn is_worthwhile(response: &HttpResponse) -> bool {
+fn should_compress(response: &HttpResponse) -> bool {
     response.extensions().get::<SharedBody>().is_none()
         && matches!(
             response.status(),
             StatusCode::OK | StatusCode::MULTIPLE_CHOICES
         )
-        && memory::length(response).is_none_or(|length| length >= SIZE_MIN)
+        && memory::content_length(response).is_none_or(|length| length >= SIZE_MIN)
         && is_text(response.headers())
-        // An encoder holds events back, and needs much memory for as long as the watch lasts.
+        // An encoder would delay events, and hold a lot of memory for the duration of the watch.
         && response.headers().get(CONTENT_TYPE) != Some(&EVENT_STREAM)
 }
 
@@ -159,8 +164,11 @@ fn is_text(headers: &HeaderMap) -> bool {
     let content_type = headers
         .get(CONTENT_TYPE)
         .and_then(|text| text.to_str().ok());
-    let media_type = content_type.and_then(|text| text.split(';').next());
-    let media_type = media_type.unwrap_or_default().trim().to_ascii_lowercase();
+    let media_type = content_type
+        .and_then(|text| text.split(';').next())
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
     let kinds = ["json", "xml", "javascript", "yaml", "urlencoded", "text"];
     media_type.starts_with("text/") || kinds.iter().any(|kind| media_type.ends_with(kind))
 }

@@ -8,49 +8,52 @@ use axum::response::Response as HttpResponse;
 use bytes::Bytes;
 use quorate_crdt::Value;
 use quorate_crdt::json::Request as Document;
-use quorate_protocol::{Change, ExpirySpec, Explanation, TypedValue, timestamp_text};
+use quorate_protocol::{Change, ExpirySpec, Explanation, TypedValue, format_timestamp};
 use serde_json::{Value as Json, json};
 
-use super::{explain, render};
+use super::{explain, value_headers};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::Operation;
 use crate::http::request::{headers, json_body, selection};
 
 /// The maximum length of an entity tag, which grows with the number of elements. By default, nginx
-/// accepts 4 KiB for all headers of a response together. The body always has the context, and a
-/// client can send it as a tag.
+/// limits all response headers together to 4 KiB. A longer tag is omitted, and the client can use
+/// the context in the body instead.
 const TAG_BYTES_MAX: usize = 2 * 1024;
 
-/// Parses the operation in a body. Also returns the context in it.
-pub(crate) fn parse(
+/// Parses a request body into a CRDT operation and its causal context.
+pub(crate) fn parse_change(
     document: &[u8],
-    lifetime: Option<ExpirySpec>,
+    expiry: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
-    let json = json_body::object(document, r#"{"increment": 1}"#)?;
-    change(&json, lifetime)
+    let json = json_body::parse_object(document, r#"{"increment": 1}"#)?;
+    change_from_json(&json, expiry)
 }
 
-/// Reads an operation. `lifetime` is the new time to live of the whole value. Also returns the
-/// context that the client sent with it.
-pub(crate) fn change(
+/// Converts JSON into a CRDT operation and its causal context. `expiry` is the new time to live of
+/// the whole value.
+pub(crate) fn change_from_json(
     json: &Json,
-    lifetime: Option<ExpirySpec>,
+    expiry: Option<ExpirySpec>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let document = Document::from_json(json).map_err(|error| {
         Problem::malformed(format!("invalid operation: {error}.")).with("at", error.at)
     })?;
-    let context = document.context.as_deref().map(headers::decode_context);
+    let context = document
+        .context
+        .as_deref()
+        .map(headers::decode_context_field);
     let change = Change {
         operations: vec![document.operation.encode()],
         op_id: document.op_id,
         retry: document.retry,
-        lifetime,
+        lifetime: expiry,
     };
     Ok((change, context.transpose()?))
 }
 
-/// The response with a value. Its entity tag is its context. A get has no body if the client has
-/// the value already.
+/// Builds the response for a CRDT value, whose entity tag is its causal context. A get has no body
+/// if the client has already cached the value.
 pub(crate) fn respond(
     operation: Operation,
     parts: &Parts,
@@ -58,36 +61,36 @@ pub(crate) fn respond(
     explanation: Option<&Explanation>,
 ) -> Result<HttpResponse, Problem> {
     let tag = format!("\"{}\"", headers::encode_context(&crdt.context));
-    let known = match operation {
-        Operation::Get => selection::known(&parts.headers, &tag)?,
+    let cached_tag = match operation {
+        Operation::Get => selection::check_conditions(&parts.headers, &tag)?,
         _ => None,
     };
     let mut response = HttpResponse::default();
-    let out = response.headers_mut();
+    let response_headers = response.headers_mut();
     // Base64url is always a valid header value.
     if tag.len() <= TAG_BYTES_MAX
-        && let Ok(tag) = HeaderValue::from_str(known.unwrap_or(&tag))
+        && let Ok(tag) = HeaderValue::from_str(cached_tag.unwrap_or(&tag))
     {
-        out.insert(ETAG, tag);
+        response_headers.insert(ETAG, tag);
     }
-    render::put_expires(out, crdt.expires_ms);
-    if known.is_some() {
+    value_headers::insert_expires(response_headers, crdt.expires_ms);
+    if cached_tag.is_some() {
         // The document may be sent compressed.
-        out.insert(VARY, HeaderValue::from_static("accept-encoding"));
+        response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         return Ok(response);
     }
-    out.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let mut document = show(crdt)?;
+    response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let mut document = to_document(crdt)?;
     if let Some(explanation) = explanation {
-        document["explain"] = explain::member(explanation);
+        document["explain"] = explain::to_json(explanation);
     }
     *response.body_mut() = Body::from(document.to_string());
     Ok(response)
 }
 
-/// A value as a JSON document.
-pub(crate) fn show(crdt: &TypedValue) -> Result<Json, Problem> {
+/// Converts a CRDT value into a JSON document.
+pub(crate) fn to_document(crdt: &TypedValue) -> Result<Json, Problem> {
     let value = Value::decode(&crdt.value).map_err(|error| {
         tracing::error!(%error, "failed to decode CRDT");
         Problem::new(
@@ -101,7 +104,7 @@ pub(crate) fn show(crdt: &TypedValue) -> Result<Json, Problem> {
         "context": headers::encode_context(&crdt.context),
     });
     if let Some(expires_ms) = crdt.expires_ms {
-        document["expires"] = timestamp_text(expires_ms).into();
+        document["expires"] = format_timestamp(expires_ms).into();
     }
     Ok(document)
 }

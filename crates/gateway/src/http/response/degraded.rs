@@ -1,5 +1,5 @@
 //! Downgrading consistency retry (`degraded=one`): if a request cannot reach its quorum, the
-//! gateway sends it again, and one replica is then enough.
+//! gateway retries it with a quorum of one.
 
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response as HttpResponse};
@@ -7,18 +7,19 @@ use quorate_protocol::{Options, Quorum, Rejection, Request, Response};
 
 use crate::http::problem::Problem;
 
-/// The header of a response that has a lower quorum than the request asked for.
+/// The header that marks a response served with a lower quorum than requested.
 pub(crate) const DEGRADED: HeaderName = HeaderName::from_static("quorate-degraded");
 
-/// The same request for a single replica. `None` if it has no quorum.
-pub(crate) fn for_one_replica(request: &Request) -> Option<Request> {
+/// Returns a copy of the request with a quorum of one, or `None` if it is not a get or a write.
+pub(crate) fn with_quorum_of_one(request: &Request) -> Option<Request> {
     let mut request = request.clone();
     let options = match &mut request {
         Request::Get(get) => &mut get.options,
         Request::Write(write) => &mut write.options,
         _ => return None,
     };
-    let (one, none) = (Some(Quorum::Count(1)), Some(Quorum::Count(0)));
+    let one = Some(Quorum::Count(1));
+    let none = Some(Quorum::Count(0));
     *options = Options {
         r: one,
         w: one,
@@ -30,7 +31,7 @@ pub(crate) fn for_one_replica(request: &Request) -> Option<Request> {
     Some(request)
 }
 
-/// Whether the request failed because of its quorum, and has changed nothing.
+/// Whether the request missed its quorum and is known to have had no effect.
 pub(crate) fn is_quorum_failure(response: &Response) -> bool {
     match response {
         Response::Rejected(Rejection::Unavailable { .. }) => true,
@@ -39,8 +40,10 @@ pub(crate) fn is_quorum_failure(response: &Response) -> bool {
     }
 }
 
-/// Marks the response to a request that was sent again for a single replica.
-pub(crate) fn mark(response: Result<HttpResponse, Problem>) -> Result<HttpResponse, Problem> {
+/// Adds the [`DEGRADED`] header to the response of a retry with a quorum of one.
+pub(crate) fn mark_response(
+    response: Result<HttpResponse, Problem>,
+) -> Result<HttpResponse, Problem> {
     let mut response = response.unwrap_or_else(IntoResponse::into_response);
     let value = HeaderValue::from_static("one");
     response.headers_mut().insert(DEGRADED, value);

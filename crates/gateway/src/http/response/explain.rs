@@ -12,18 +12,18 @@ use serde_json::ser::Formatter;
 
 use crate::http::problem::Problem;
 
-/// The header with the explanation.
+/// The header that carries the explanation (the execution trace).
 pub(crate) const EXPLAIN: HeaderName = HeaderName::from_static("quorate-explain");
 
-/// The maximum length of the header. By default, nginx accepts 4 KiB for all headers of a response
-/// together. It responds with 502 if there is more, although the request was carried out.
+/// The maximum length of the header. By default, nginx limits all response headers together to 4
+/// KiB, and returns 502 above that even though the request was executed.
 const HEADER_BYTES_MAX: usize = 2 * 1024;
 
 /// How many entries the lists of an explanation may keep. These limits are tried in turn until the
 /// explanation is short enough.
 const LIST_LENGTHS: [usize; 4] = [16, 4, 1, 0];
 
-/// A shortened explanation, and a sentence that says how it was shortened.
+/// A truncated explanation, with a note that describes the truncation.
 #[derive(Serialize)]
 struct TruncatedExplanation<'a> {
     #[serde(flatten)]
@@ -31,7 +31,7 @@ struct TruncatedExplanation<'a> {
     truncated: String,
 }
 
-/// Adds the explanation to the response, if there is one. Errors are explained, too.
+/// Adds the explanation, if there is one, to a response or an error.
 pub(crate) fn attach(
     response: Result<HttpResponse, Problem>,
     explanation: Option<&Explanation>,
@@ -40,22 +40,24 @@ pub(crate) fn attach(
         return response;
     };
     let mut response = response.unwrap_or_else(|problem| {
-        let problem = problem.with("explain", member(explanation));
+        let problem = problem.with("explain", to_json(explanation));
         problem.into_response()
     });
-    response.headers_mut().insert(EXPLAIN, header(explanation));
+    response
+        .headers_mut()
+        .insert(EXPLAIN, to_header_value(explanation));
     Ok(response)
 }
 
-/// The explanation as a header, shortened if it is too long.
-pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
-    let whole = ascii(explanation);
+/// Encodes the explanation as a header value, truncated if it is too long.
+pub(crate) fn to_header_value(explanation: &Explanation) -> HeaderValue {
+    let whole = to_ascii_json(explanation);
     let mut text = whole.clone();
     for list_length in LIST_LENGTHS {
         if text.len() <= HEADER_BYTES_MAX {
             break;
         }
-        text = ascii(&TruncatedExplanation {
+        text = to_ascii_json(&TruncatedExplanation {
             explanation: Some(&shorten(explanation, list_length)),
             truncated: format!(
                 "Trace truncated to {list_length} entries per list and {TEXT_CHARS_MAX} \
@@ -65,7 +67,7 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
         });
     }
     if text.len() > HEADER_BYTES_MAX {
-        text = ascii(&TruncatedExplanation {
+        text = to_ascii_json(&TruncatedExplanation {
             explanation: None,
             truncated: format!(
                 "Trace too large: {} bytes (header limit {HEADER_BYTES_MAX}).",
@@ -79,35 +81,36 @@ pub(crate) fn header(explanation: &Explanation) -> HeaderValue {
 
 const TEXT_CHARS_MAX: usize = 200;
 
+fn truncate_text(text: &mut String) {
+    if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
+        text.truncate(end);
+    }
+}
+
 /// Shortens the lists of an explanation. The required quorums and some replicas are always kept.
 fn shorten(explanation: &Explanation, list_length: usize) -> Explanation {
     let mut explanation = explanation.clone();
-    let cut = |text: &mut String| {
-        if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
-            text.truncate(end);
-        }
-    };
     explanation.siblings.truncate(list_length);
-    explanation.siblings.iter_mut().for_each(cut);
+    explanation.siblings.iter_mut().for_each(truncate_text);
     explanation.replicas.truncate(list_length * 4 + 3);
     for replica in &mut explanation.replicas {
         replica.steps.truncate(list_length * 4);
         for step in &mut replica.steps {
             step.dots.truncate(list_length);
-            cut(&mut step.description);
+            truncate_text(&mut step.description);
         }
     }
     explanation
 }
 
-/// The explanation as a member of a JSON document.
-pub(crate) fn member(explanation: &Explanation) -> serde_json::Value {
+/// Converts the explanation for embedding in a JSON document.
+pub(crate) fn to_json(explanation: &Explanation) -> serde_json::Value {
     // Strings, numbers and lists always serialise.
     serde_json::to_value(explanation).unwrap_or_default()
 }
 
-/// JSON in printable ASCII: everything else as `\uXXXX`.
-fn ascii(value: &impl Serialize) -> String {
+/// Serialises to JSON in printable ASCII, escaping all other characters as `\uXXXX`.
+fn to_ascii_json(value: &impl Serialize) -> String {
     let mut out = Vec::new();
     let mut serializer = serde_json::Serializer::with_formatter(&mut out, AsciiFormatter);
     let written = value.serialize(&mut serializer);
@@ -146,10 +149,10 @@ mod tests {
 
     fn explanation(replicas: usize, dots: usize, text: &str) -> Explanation {
         let dots: Vec<String> = (0..dots).map(|i| format!("0a1b2c3d:{i}")).collect();
-        let step = |what: &str| TraceStep {
+        let step = |description: &str| TraceStep {
             at_us: 12,
             kind: StepKind::Record,
-            description: what.to_owned(),
+            description: description.to_owned(),
             dots: dots.clone(),
             tombstone_intervals: 3,
         };
@@ -169,8 +172,8 @@ mod tests {
         }
     }
 
-    fn parsed(explanation: &Explanation) -> serde_json::Value {
-        let header = header(explanation);
+    fn parse_header(explanation: &Explanation) -> serde_json::Value {
+        let header = to_header_value(explanation);
         assert!(header.len() <= HEADER_BYTES_MAX);
         serde_json::from_str(header.to_str().expect("ASCII")).expect("JSON")
     }
@@ -178,8 +181,8 @@ mod tests {
     #[test]
     fn a_short_explanation_is_complete_and_ascii() {
         let explanation = explanation(3, 4, "rejected: \u{1f98a}\u{7f}\n\"");
-        assert_eq!(parsed(&explanation), member(&explanation));
-        assert!(member(&explanation).get("truncated").is_none());
+        assert_eq!(parse_header(&explanation), to_json(&explanation));
+        assert!(to_json(&explanation).get("truncated").is_none());
     }
 
     #[test]
@@ -190,18 +193,18 @@ mod tests {
             (200, 256, "rejected: ".repeat(1000)),
         ] {
             let explanation = explanation(replicas, dots, &text);
-            let cut = parsed(&explanation);
-            let said = cut["truncated"]
+            let truncated = parse_header(&explanation);
+            let note = truncated["truncated"]
                 .as_str()
                 .expect("a sentence about the truncation");
-            assert!(said.contains("header limit 2048"), "{said}");
-            assert_eq!(cut["coordinator"], "node-1");
-            let shown = cut["replicas"].as_array().expect("a list");
-            assert!(shown.len() >= 3, "{cut}");
+            assert!(note.contains("header limit 2048"), "{note}");
+            assert_eq!(truncated["coordinator"], "node-1");
+            let kept_replicas = truncated["replicas"].as_array().expect("a list");
+            assert!(kept_replicas.len() >= 3, "{truncated}");
         }
         // No real name is this long, but if there were one, the response must still be sent.
         let mut explanation = explanation(1, 1, "");
         explanation.coordinator = "x".repeat(20_000);
-        assert!(parsed(&explanation)["truncated"].is_string());
+        assert!(parse_header(&explanation)["truncated"].is_string());
     }
 }

@@ -1,8 +1,7 @@
-//! Converts the text of `/metrics` from OpenMetrics to the text format of Prometheus.
+//! Converts `/metrics` from OpenMetrics to the Prometheus text format.
 //!
-//! Nodes write OpenMetrics, and some scrapers ask for the other format. That format has no type
-//! `info`. It also uses the full name of a counter, with `_total`, in the lines for its type and
-//! help.
+//! Nodes produce OpenMetrics, but some scrapers request the Prometheus format. That format has no
+//! `info` type, and its `TYPE` and `HELP` lines use a counter's full name, including `_total`.
 
 /// Converts OpenMetrics text to Prometheus text, version 0.0.4.
 pub(crate) fn to_prometheus(open_metrics: &str) -> String {
@@ -14,18 +13,18 @@ pub(crate) fn to_prometheus(open_metrics: &str) -> String {
         match (words.next(), words.next(), words.next(), words.next()) {
             (Some("#"), Some("HELP"), Some(_), words) => help = Some(words.unwrap_or_default()),
             (Some("#"), Some("TYPE"), Some(name), Some(kind)) => {
-                let (end, kind) = match kind {
+                let (suffix, kind) = match kind {
                     "counter" => ("_total", "counter"),
                     "info" => ("_info", "gauge"),
                     "unknown" => ("", "untyped"),
                     kind => ("", kind),
                 };
                 if let Some(help) = help.take() {
-                    text += &format!("# HELP {name}{end} {help}\n");
+                    text += &format!("# HELP {name}{suffix} {help}\n");
                 }
-                text += &format!("# TYPE {name}{end} {kind}\n");
+                text += &format!("# TYPE {name}{suffix} {kind}\n");
             }
-            // The lines for the unit and the end are only comments in this format.
+            // `UNIT` and `EOF` lines have no meaning in the Prometheus format.
             (Some("#"), ..) => {}
             _ => {
                 text += line;

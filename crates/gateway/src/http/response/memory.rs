@@ -1,7 +1,7 @@
 //! Limits the memory of responses that clients have not read yet.
 //!
-//! The server takes a whole body from the gateway, and keeps the bytes until the client has read
-//! them. So the memory is released when the bytes are dropped, not when the body is.
+//! The HTTP server consumes a whole body, and buffers its bytes until the client has read them. The
+//! memory is therefore released when the bytes are dropped, not when the body is.
 
 use std::sync::Arc;
 
@@ -19,15 +19,15 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::connections::{ConnectionStats, OpenConnection};
 use crate::shared::resource_pool::{ClientAddress, ResourcePermit, ResourcePool};
 
-/// Responses up to this size are not counted. So errors and health checks reach a client even if
-/// its other responses use its whole share.
+/// Responses up to this size are not counted, so that errors and health checks reach a client even
+/// if its other responses have exhausted its share.
 const SMALL_BYTES_MAX: usize = 1024;
 
-/// Marks a response whose body is the same for all clients. It takes no memory of its own.
+/// Marks a response whose body is shared by all clients, and therefore needs no reservation.
 #[derive(Clone, Copy)]
 pub(crate) struct SharedBody;
 
-/// The memory for the responses to one client.
+/// One client's account in the response memory pool.
 #[derive(Clone, Debug)]
 pub(crate) struct ResponseMemory {
     shares: Arc<ResourcePool>,
@@ -37,7 +37,7 @@ pub(crate) struct ResponseMemory {
     stats: Option<Arc<ConnectionStats>>,
 }
 
-/// Memory that is released when all clones are dropped. `None` for a small response.
+/// A memory reservation that is released when all clones are dropped. Empty for a small response.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryGuard(Option<Arc<Reservation>>);
 
@@ -69,8 +69,8 @@ impl AsRef<[u8]> for GuardedBytes {
 }
 
 impl MemoryGuard {
-    /// The same bytes. The memory stays reserved until they are dropped.
-    pub(crate) fn keep(&self, data: Bytes) -> Bytes {
+    /// Ties the reservation to `data`, so that the memory is reserved until the bytes are dropped.
+    pub(crate) fn attach_to(&self, data: Bytes) -> Bytes {
         match &self.0 {
             None => data,
             Some(memory) => Bytes::from_owner(GuardedBytes {
@@ -82,15 +82,15 @@ impl MemoryGuard {
 }
 
 impl ResponseMemory {
-    /// The part of `shares` for the client that sent this request.
+    /// Creates the account in `pool` for the client that sent this request.
     pub(crate) fn new(
-        shares: &Arc<ResourcePool>,
+        pool: &Arc<ResourcePool>,
         credential: Option<Arc<str>>,
         parts: &Parts,
     ) -> Self {
         let connection = parts.extensions.get::<Arc<OpenConnection>>();
         ResponseMemory {
-            shares: Arc::clone(shares),
+            shares: Arc::clone(pool),
             client: parts.extensions.get().copied(),
             credential,
             stats: connection.map(|connection| Arc::clone(&connection.stats)),
@@ -102,50 +102,55 @@ impl ResponseMemory {
         if size <= SMALL_BYTES_MAX {
             return Ok(MemoryGuard::default());
         }
-        let mut share = self.shares.share_at(self.client, self.credential.as_ref());
-        if !share.grow(size) {
+        let mut permit = self
+            .shares
+            .permit_for(self.client, self.credential.as_ref());
+        if !permit.grow(size) {
             return Err(Problem::new(
                 ProblemKind::Overloaded,
                 "response memory limit reached for this node or client; read pending responses \
                  or retry later.",
             ));
         }
-        Ok(self.reserved(share, size))
+        Ok(self.track_reservation(permit, size))
     }
 
-    /// The memory that the client may use for results that it will read later, in bytes. See
+    /// Returns how many bytes the client may use for read-ahead results. See
     /// [`ResourcePool::headroom`].
     pub(crate) fn headroom_bytes(&self) -> usize {
         self.shares.headroom(self.client, self.credential.as_ref())
     }
 
-    /// Reserves [headroom](Self::headroom_bytes), also for a small result. `None` if there is too
-    /// little.
+    /// Reserves memory from the [headroom](Self::headroom_bytes), even for a small result. Returns
+    /// `None` if the headroom is insufficient.
     pub(crate) fn reserve_headroom(&self, size: usize) -> Option<MemoryGuard> {
-        let mut share = self.shares.share_at(self.client, self.credential.as_ref());
-        (size <= self.headroom_bytes() && share.grow(size)).then(|| self.reserved(share, size))
+        let mut permit = self
+            .shares
+            .permit_for(self.client, self.credential.as_ref());
+        (size <= self.headroom_bytes() && permit.grow(size))
+            .then(|| self.track_reservation(permit, size))
     }
 
-    fn reserved(&self, share: ResourcePermit, size: usize) -> MemoryGuard {
+    fn track_reservation(&self, permit: ResourcePermit, size: usize) -> MemoryGuard {
         if let Some(stats) = &self.stats {
             stats.add_response_bytes(size);
         }
         MemoryGuard(Some(Arc::new(Reservation {
-            _share: share,
+            _share: permit,
             size,
             stats: self.stats.clone(),
         })))
     }
 
-    /// Reserves memory for a response until the client has read it. A stream, whose length is
-    /// unknown, has to reserve its memory itself.
-    pub(crate) fn hold(
+    /// Reserves memory for a response until the client has read it. Streaming responses of unknown
+    /// length must reserve their own memory.
+    pub(crate) fn reserve_for_response(
         &self,
         method: &Method,
         mut response: HttpResponse,
     ) -> Result<HttpResponse, Problem> {
         let is_shared = response.extensions().get::<SharedBody>().is_some();
-        let size = length(&response).filter(|size| *size > SMALL_BYTES_MAX && !is_shared);
+        let size = content_length(&response).filter(|size| *size > SMALL_BYTES_MAX && !is_shared);
         let Some(size) = size else {
             return Ok(response);
         };
@@ -153,25 +158,25 @@ impl ResponseMemory {
             Ok(memory) => memory,
             Err(problem) if method.is_safe() => return Err(problem),
             Err(_) => {
-                let mut without = empty(status_without_body(response.status()));
+                let mut without_body = empty(status_without_body(response.status()));
                 for name in [degraded::DEGRADED, explain::EXPLAIN] {
                     if let Some(value) = response.headers_mut().remove(&name) {
-                        without.headers_mut().insert(name, value);
+                        without_body.headers_mut().insert(name, value);
                     }
                 }
-                return Ok(without);
+                return Ok(without_body);
             }
         };
-        let keep = move |data| memory.keep(data);
-        let mut response =
-            response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&keep))));
+        let mut response = response.map(|body| {
+            Body::new(body.map_frame(move |frame| frame.map_data(|data| memory.attach_to(data))))
+        });
         response.headers_mut().insert(CONTENT_LENGTH, size.into());
         Ok(response)
     }
 }
 
-/// The status of a write whose response has to be sent without its body, for lack of memory. It
-/// must not be 503, because the write was executed.
+/// Returns the status for a write whose response body is dropped for lack of memory. It must not be
+/// 503, because the write was executed.
 pub(crate) fn status_without_body(status: StatusCode) -> StatusCode {
     match status {
         StatusCode::OK => StatusCode::NO_CONTENT,
@@ -180,11 +185,10 @@ pub(crate) fn status_without_body(status: StatusCode) -> StatusCode {
 }
 
 /// The length of a response in bytes, if it is known.
-pub(crate) fn length(response: &HttpResponse) -> Option<usize> {
-    let announced = || {
-        let length = response.headers().get(CONTENT_LENGTH)?;
-        length.to_str().ok()?.parse().ok()
-    };
-    let length = response.body().size_hint().exact().or_else(announced)?;
+pub(crate) fn content_length(response: &HttpResponse) -> Option<usize> {
+    let length = response.body().size_hint().exact().or_else(|| {
+        let declared = response.headers().get(CONTENT_LENGTH)?;
+        declared.to_str().ok()?.parse().ok()
+    })?;
     Some(usize::try_from(length).unwrap_or(usize::MAX))
 }

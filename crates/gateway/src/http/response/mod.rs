@@ -1,5 +1,4 @@
-//! Builds responses from the responses of the store. `crdt` also reads the operations to which
-//! its responses belong.
+//! Builds HTTP responses from backend responses. `crdt` also parses CRDT operations.
 
 pub(crate) mod compression;
 pub(crate) mod crdt;
@@ -10,3 +9,4 @@ pub(crate) mod fencing;
 pub(crate) mod memory;
 pub(crate) mod render;
 pub(crate) mod siblings;
+mod value_headers;

@@ -1,9 +1,9 @@
 //! Streams the siblings (concurrent versions) of a key as one document.
 //!
-//! By default, the siblings of a key may take 32 MiB, and a third more in base64. So a document is
-//! a list of pieces, which refer to the bytes of the response instead of copying them. A piece is
-//! encoded for JSON only when it is sent. The total length is known in advance, so `HEAD` can
-//! return it and `GET` needs no chunks.
+//! By default, a key's siblings may total 32 MiB, and a third more in base64. A document is
+//! therefore a list of chunks that reference the backend response's bytes instead of copying them,
+//! and each chunk is JSON-encoded only when it is sent. The total length is known in advance, so
+//! `HEAD` can return it and `GET` needs no chunked transfer encoding.
 
 use std::convert::Infallible;
 
@@ -13,22 +13,21 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_protocol::{Explanation, LiveValue, Value, timestamp_text};
+use quorate_protocol::{Explanation, LiveValue, Value, format_timestamp};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use super::render::{describe_value, put_expires};
+use super::value_headers::{insert_expires, insert_metadata};
 use crate::http::request::accept::SiblingFormat;
 use crate::http::request::headers::encode_context;
-use crate::http::request::request_id::random;
+use crate::http::request::request_id::random_u64;
 
-/// How many bytes of a value are encoded at a time. A multiple of three, so that only the last
-/// piece in base64 may have padding.
+/// How many bytes of a value are encoded at a time. It is a multiple of three, so that only the
+/// last base64 chunk can have padding.
 const ENCODED_PIECE: usize = 48 * 1024;
 
-/// A response body in pieces.
+/// A response body made of chunks that are encoded lazily.
 #[derive(Debug)]
 pub(crate) struct SegmentedBody {
-    /// Its media type.
     pub(crate) media_type: HeaderValue,
     pieces: Vec<BodyChunk>,
 }
@@ -36,7 +35,7 @@ pub(crate) struct SegmentedBody {
 #[derive(Clone, Debug)]
 enum BodyChunk {
     Raw(Bytes),
-    /// A part of a text, in a JSON string.
+    /// Part of a text value, to be escaped for a JSON string.
     Text(Bytes),
     Base64(Bytes),
 }
@@ -46,7 +45,7 @@ impl BodyChunk {
         match self {
             BodyChunk::Raw(bytes) => bytes.len() as u64,
             BodyChunk::Text(bytes) => {
-                let escaped = bytes.iter().filter(|byte| escape(**byte).is_some());
+                let escaped = bytes.iter().filter(|byte| json_escape(**byte).is_some());
                 (bytes.len() + escaped.count()) as u64
             }
             BodyChunk::Base64(bytes) => bytes.len().div_ceil(3) as u64 * 4,
@@ -59,7 +58,7 @@ impl BodyChunk {
             BodyChunk::Text(bytes) => {
                 let mut text = Vec::with_capacity(bytes.len() + bytes.len() / 8);
                 for byte in bytes {
-                    match escape(byte) {
+                    match json_escape(byte) {
                         Some(letter) => text.extend([b'\\', letter]),
                         None => text.push(byte),
                     }
@@ -71,9 +70,9 @@ impl BodyChunk {
     }
 }
 
-/// The letter that stands for this byte after a backslash, in a JSON string. [`Value::text`] has no
-/// other bytes that must be escaped.
-fn escape(byte: u8) -> Option<u8> {
+/// Returns the character that follows the backslash in this byte's JSON escape sequence.
+/// [`Value::text`] contains no other bytes that need escaping.
+fn json_escape(byte: u8) -> Option<u8> {
     match byte {
         b'"' | b'\\' => Some(byte),
         b'\n' => Some(b'n'),
@@ -94,18 +93,18 @@ impl SegmentedBody {
         match format {
             SiblingFormat::Json => json("{", siblings, context, explanation),
             SiblingFormat::Multipart => {
-                let boundary = format!("quorate-{:016x}{:016x}", random(), random());
-                multipart(siblings, &boundary)
+                let boundary = format!("quorate-{:016x}{:016x}", random_u64(), random_u64());
+                multipart_body(siblings, &boundary)
             }
         }
     }
 
-    /// Its length in bytes.
+    /// Returns the encoded length in bytes.
     pub(crate) fn length(&self) -> u64 {
         self.pieces.iter().map(BodyChunk::length).sum()
     }
 
-    /// Its bytes, each piece when it is needed.
+    /// Returns the chunks, encoding each one on demand.
     pub(crate) fn into_bytes(self) -> impl Iterator<Item = Bytes> {
         self.pieces.into_iter().map(BodyChunk::bytes)
     }
@@ -114,8 +113,8 @@ impl SegmentedBody {
         Body::from_stream(stream::iter(self.into_bytes().map(Ok::<_, Infallible>)))
     }
 
-    /// A JSON document that needs no pieces.
-    pub(crate) fn of_json(text: String) -> Self {
+    /// Wraps a JSON document that is already serialised.
+    pub(crate) fn from_json(text: String) -> Self {
         SegmentedBody {
             media_type: HeaderValue::from_static("application/json"),
             pieces: vec![BodyChunk::Raw(text.into())],
@@ -123,13 +122,12 @@ impl SegmentedBody {
     }
 }
 
-/// The JSON document: `{"context", "siblings": [{"value", "content_type", "meta", "dot",
+/// Builds the JSON document `{"context", "siblings": [{"value", "content_type", "meta", "dot",
 /// "expires"}]}`. It begins with `opening`, which may contain other members.
 ///
-/// The context is in base64url without padding, as in the header. If a value is not text
-/// ([`Value::text`]), `value_base64` takes the place of `value`. It has padding. `expires` is
-/// present only if the value expires. If the client asked for an explanation, it is the last
-/// member, `explain`.
+/// The context is in unpadded base64url, as in the header. If a value is not text
+/// ([`Value::text`]), `value_base64` (padded) replaces `value`. `expires` is present only if the
+/// value expires. If the client requested an explanation, it is the last member, `explain`.
 pub(crate) fn json(
     opening: &str,
     siblings: Vec<LiveValue>,
@@ -141,13 +139,13 @@ pub(crate) fn json(
         r#"{opening}"context":"{}","siblings":["#,
         encode_context(context)
     );
-    for (at, shown) in siblings.into_iter().enumerate() {
+    for (index, sibling) in siblings.into_iter().enumerate() {
         let LiveValue {
             dot,
             value,
             expires_ms,
-        } = shown;
-        if at > 0 {
+        } = sibling;
+        if index > 0 {
             text.push(',');
         }
         let (name, piece): (_, fn(Bytes) -> BodyChunk) = match value.text() {
@@ -168,7 +166,7 @@ pub(crate) fn json(
         text.push_str(&to_json(&dot));
         if let Some(ms) = expires_ms {
             text.push_str(r#","expires":"#);
-            text.push_str(&to_json(&timestamp_text(ms)));
+            text.push_str(&to_json(&format_timestamp(ms)));
         }
         text.push('}');
     }
@@ -185,7 +183,7 @@ pub(crate) fn json(
     }
 }
 
-/// Strings, and maps of strings, always serialise.
+/// Serialises a value to JSON, which cannot fail for the strings and string maps used here.
 fn to_json<T: Serialize>(value: &T) -> String {
     serde_json::to_string(value).unwrap_or_else(|_| "null".to_owned())
 }
@@ -203,36 +201,36 @@ impl Serialize for MetadataJson<'_> {
     }
 }
 
-/// The `multipart/mixed` document (RFC 2046). Each part has the sibling's content type, metadata
-/// and dot as headers. The boundary has 128 random bits, which are chosen after the values were
-/// stored. So no stored value contains the boundary.
-fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
+/// Builds the `multipart/mixed` document (RFC 2046). Each part has the sibling's content type,
+/// metadata and dot as headers. The boundary contains 128 random bits chosen after the values were
+/// stored, so no stored value contains it.
+fn multipart_body(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
     let mut pieces = Vec::with_capacity(siblings.len() * 2 + 1);
-    let mut before = format!("--{boundary}\r\n");
-    for shown in siblings {
+    let mut framing = format!("--{boundary}\r\n");
+    for sibling in siblings {
         let mut headers = HeaderMap::new();
-        describe_value(&shown.value, &mut headers);
-        headers.insert("content-length", shown.value.data.len().into());
-        if let Ok(dot) = HeaderValue::from_str(&shown.dot) {
+        insert_metadata(&sibling.value, &mut headers);
+        headers.insert("content-length", sibling.value.data.len().into());
+        if let Ok(dot) = HeaderValue::from_str(&sibling.dot) {
             headers.insert("quorate-dot", dot);
         }
-        put_expires(&mut headers, shown.expires_ms);
+        insert_expires(&mut headers, sibling.expires_ms);
         for (name, value) in &headers {
-            // All values were made from text above, so they can be read as text. `HeaderValue` does
-            // not accept characters that could end the line.
+            // All header values were built from text above. `HeaderValue` rejects characters that
+            // could end the line.
             if let Ok(value) = value.to_str() {
-                before.push_str(&format!("{name}: {value}\r\n"));
+                framing.push_str(&format!("{name}: {value}\r\n"));
             }
         }
-        before.push_str("\r\n");
-        pieces.push(BodyChunk::Raw(std::mem::take(&mut before).into()));
-        pieces.push(BodyChunk::Raw(shown.value.data));
-        before = format!("\r\n--{boundary}\r\n");
+        framing.push_str("\r\n");
+        pieces.push(BodyChunk::Raw(std::mem::take(&mut framing).into()));
+        pieces.push(BodyChunk::Raw(sibling.value.data));
+        framing = format!("\r\n--{boundary}\r\n");
     }
     // The last boundary ends the document instead of starting a part.
-    before.truncate(before.len() - 2);
-    before.push_str("--\r\n");
-    pieces.push(BodyChunk::Raw(before.into()));
+    framing.truncate(framing.len() - 2);
+    framing.push_str("--\r\n");
+    pieces.push(BodyChunk::Raw(framing.into()));
     SegmentedBody {
         media_type: HeaderValue::from_str(&format!("multipart/mixed; boundary={boundary}"))
             .unwrap_or(HeaderValue::from_static("multipart/mixed")),
@@ -244,7 +242,7 @@ fn multipart(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
 mod tests {
     use super::*;
 
-    fn shown(dot: &str, data: impl Into<Bytes>, content_type: Option<&str>) -> LiveValue {
+    fn live_value(dot: &str, data: impl Into<Bytes>, content_type: Option<&str>) -> LiveValue {
         LiveValue {
             dot: dot.to_owned(),
             value: Value {
@@ -271,10 +269,10 @@ mod tests {
     }
 
     #[test]
-    fn as_json() {
+    fn siblings_render_as_json() {
         let siblings = vec![
-            shown("a:1", "one", Some("text/plain")),
-            shown("b:2", "\0", None),
+            live_value("a:1", "one", Some("text/plain")),
+            live_value("b:2", "\0", None),
         ];
         assert_eq!(
             text(json("{", siblings, &[255, 254], None)),
@@ -290,29 +288,29 @@ mod tests {
 
     #[test]
     fn a_sibling_has_its_expiry_time() {
-        let ending = || LiveValue {
+        let expiring = || LiveValue {
             expires_ms: Some(1_900_000_000_000),
-            ..shown("a:1", "one", None)
+            ..live_value("a:1", "one", None)
         };
         let document = text(json(
             "{",
-            vec![ending(), shown("b:2", "", None)],
+            vec![expiring(), live_value("b:2", "", None)],
             b"c",
             None,
         ));
         let parsed: serde_json::Value = serde_json::from_str(&document).unwrap();
         assert_eq!(parsed["siblings"][0]["expires"], "2030-03-17T17:46:40.000Z");
         assert_eq!(parsed["siblings"][1].get("expires"), None);
-        let document = text(multipart(vec![ending()], "xyz"));
+        let document = text(multipart_body(vec![expiring()], "xyz"));
         assert!(document.contains("quorate-expires: 2030-03-17T17:46:40.000Z\r\n"));
     }
 
     #[test]
-    fn a_text_is_a_json_string() {
+    fn text_values_are_escaped_as_json_strings() {
         let text = "\"ü\\\n\r\t\u{2028}\u{85}".repeat(ENCODED_PIECE / 4);
         let document = self::text(json(
             "{",
-            vec![shown("a:1", text.clone(), None)],
+            vec![live_value("a:1", text.clone(), None)],
             b"c",
             None,
         ));
@@ -334,7 +332,7 @@ mod tests {
             let data: Vec<u8> = (0..length).map(|i| (i % 251) as u8).collect();
             let document = text(json(
                 "{",
-                vec![shown("a:1", data.clone(), None)],
+                vec![live_value("a:1", data.clone(), None)],
                 b"c",
                 None,
             ));
@@ -345,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn as_multipart() {
+    fn siblings_render_as_multipart() {
         let siblings = vec![
-            shown("a:1", "one\r\n", Some("text/plain")),
-            shown("b:2", "", None),
+            live_value("a:1", "one\r\n", Some("text/plain")),
+            live_value("b:2", "", None),
         ];
         assert_eq!(
-            text(multipart(siblings, "xyz")),
+            text(multipart_body(siblings, "xyz")),
             "--xyz\r\ncontent-type: text/plain\r\n\
              quorate-meta-b: 2\r\nquorate-meta-a: \"1\"\r\ncontent-length: 5\r\n\
              quorate-dot: a:1\r\n\r\none\r\n\r\n\
@@ -363,12 +361,12 @@ mod tests {
 
     #[test]
     fn a_stored_value_cannot_inject_headers() {
-        let mut evil = shown("a:1", "x", Some("text/plain\r\nquorate-dot: forged"));
+        let mut evil = live_value("a:1", "x", Some("text/plain\r\nquorate-dot: forged"));
         evil.value.meta = vec![
             ("name\r\nforged".to_owned(), "x".to_owned()),
             ("fine".to_owned(), "x\r\nforged: y".to_owned()),
         ];
-        let document = text(multipart(vec![evil], "xyz"));
+        let document = text(multipart_body(vec![evil], "xyz"));
         assert!(!document.contains("forged"), "{document}");
         assert!(
             document.contains("quorate-missing-meta: 2\r\n"),

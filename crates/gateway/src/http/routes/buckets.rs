@@ -13,14 +13,14 @@ use serde_json::{Value as Json, json};
 
 use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::request::key_path::bounded;
+use crate::http::request::key_path::decode_segment;
 use crate::http::request::{body, conditions, headers, json_body, params, trace};
 use crate::http::response::render::{JSON, empty, ok};
 use crate::shared::access::RestrictedBackend;
 use crate::shared::limits::Limits;
 
 const PREFIX: &str = "/v1/buckets";
-/// The maximum size of a document with properties, in bytes.
+/// The maximum size of a bucket properties document, in bytes.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 
 /// The resource that a bucket path refers to.
@@ -28,12 +28,12 @@ const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum BucketPath<'a> {
     /// All buckets that were created or written to.
     All,
-    /// One bucket, with its name not decoded yet.
+    /// One bucket. Its name is still percent-encoded.
     One(&'a str),
 }
 
 impl<'a> BucketPath<'a> {
-    /// Reads a raw path. Returns `None` if it has another form.
+    /// Parses a raw path. Returns `None` if it is not a bucket path.
     pub(crate) fn split(path: &'a str) -> Option<Self> {
         match path.strip_prefix(PREFIX)? {
             "" => Some(BucketPath::All),
@@ -59,7 +59,8 @@ pub(crate) async fn get(
     parts: &Parts,
     name: &str,
 ) -> Result<HttpResponse, Problem> {
-    let (bucket, action) = (decode(name)?, BucketAction::Show);
+    let bucket = decode_bucket_name(name)?;
+    let action = BucketAction::Show;
     send_request(
         backend,
         parts,
@@ -75,19 +76,21 @@ pub(crate) async fn put(
     name: &str,
     mut body: Body,
 ) -> Result<HttpResponse, Problem> {
-    let (bucket, condition) = (decode(name)?, condition(&parts.headers)?);
+    let bucket = decode_bucket_name(name)?;
+    let to_action = action_for_condition(&parts.headers)?;
     let skip_unreachable_regions = skips_unreachable_regions(parts)?;
     let limits = Limits {
         value_bytes_max: DOCUMENT_BYTES_MAX,
         ..gateway.limits.clone()
     };
-    let (document, _) = body::read(&parts.headers, &mut body, &limits, gateway.share()).await?;
+    let (document, _) =
+        body::read(&parts.headers, &mut body, &limits, gateway.body_permit()).await?;
     if !document.is_empty() {
         headers::require_json(&parts.headers)?;
     }
-    let action = condition(PropertyChanges {
+    let action = to_action(PropertyChanges {
         skip_unreachable_regions,
-        ..changes(&document)?
+        ..parse_property_changes(&document)?
     });
     let request = Request::Bucket(BucketRequest { bucket, action });
     send_request(&gateway.backend, parts, request).await
@@ -99,9 +102,10 @@ pub(crate) async fn delete(
     parts: &Parts,
     name: &str,
 ) -> Result<HttpResponse, Problem> {
-    let (bucket, action) = (decode(name)?, BucketAction::Drop);
-    let given = params::at_most_one(parts.uri.query(), &["confirm"])?;
-    if given.as_ref() != Some(&bucket) {
+    let bucket = decode_bucket_name(name)?;
+    let action = BucketAction::Drop;
+    let confirmation = params::parse_single(parts.uri.query(), &["confirm"])?;
+    if confirmation.as_ref() != Some(&bucket) {
         return Err(Problem::new(
             ProblemKind::BadParameter,
             "confirmation required: dropping a bucket deletes all its data; pass the bucket \
@@ -120,7 +124,7 @@ pub(crate) async fn delete(
 
 fn skips_unreachable_regions(parts: &Parts) -> Result<bool, Problem> {
     const NAME: &str = "skip_unreachable_regions";
-    let Some(value) = params::at_most_one(parts.uri.query(), &[NAME])? else {
+    let Some(value) = params::parse_single(parts.uri.query(), &[NAME])? else {
         return Ok(false);
     };
     value.parse().map_err(|_| {
@@ -129,8 +133,8 @@ fn skips_unreachable_regions(parts: &Parts) -> Result<bool, Problem> {
     })
 }
 
-fn decode(name: &str) -> Result<String, Problem> {
-    bounded("bucket name", name, BUCKET_BYTES_MAX)
+fn decode_bucket_name(name: &str) -> Result<String, Problem> {
+    decode_segment("bucket name", name, BUCKET_BYTES_MAX)
 }
 
 async fn send_request(
@@ -139,14 +143,14 @@ async fn send_request(
     request: Request,
 ) -> Result<HttpResponse, Problem> {
     let header = Header {
-        trace: trace::of(parts),
+        trace: trace::current(parts),
         ..Header::default()
     };
     match backend.call(header, request).await {
-        Response::Bucket(bucket) => Ok(document_of(&BucketDocument::from(&*bucket))),
+        Response::Bucket(bucket) => Ok(json_response(&BucketDocument::from(&*bucket))),
         Response::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();
-            Ok(document_of(&json!({ "buckets": all })))
+            Ok(json_response(&json!({ "buckets": all })))
         }
         Response::Rejected(rejection) => Err(rejection.into()),
         Response::QuorumTimeout(timeout) => Err(timeout.into()),
@@ -160,10 +164,12 @@ async fn send_request(
     }
 }
 
-/// Reads the condition. With `If-None-Match: *` the request only creates a bucket, and with
-/// `If-Match: *` it only changes an existing one. Without a condition it does either.
-fn condition(headers: &HeaderMap) -> Result<fn(PropertyChanges) -> BucketAction, Problem> {
-    match conditions::of(headers) {
+/// Selects the bucket action from the conditional headers: create only for `If-None-Match: *`,
+/// update only for `If-Match: *`, and either without a condition.
+fn action_for_condition(
+    headers: &HeaderMap,
+) -> Result<fn(PropertyChanges) -> BucketAction, Problem> {
+    match conditions::from_headers(headers) {
         Ok(None) => Ok(BucketAction::Set),
         Ok(Some(Condition::Absent)) => Ok(BucketAction::Create),
         Ok(Some(Condition::Present)) => Ok(BucketAction::Update),
@@ -174,18 +180,18 @@ fn condition(headers: &HeaderMap) -> Result<fn(PropertyChanges) -> BucketAction,
     }
 }
 
-/// Reads a document such as `{"n": 3, "w": "all", "regions": ["eu", "us"]}`.
-fn changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
-    let bad = |why: String| {
-        Problem::new(ProblemKind::BadProperties, format!("{why}."))
+/// Parses a document such as `{"n": 3, "w": "all", "regions": ["eu", "us"]}`.
+fn parse_property_changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
+    let invalid_properties = |reason: String| {
+        Problem::new(ProblemKind::BadProperties, format!("{reason}."))
             .with("valid", PROPERTIES.to_vec())
     };
     let mut changes = PropertyChanges::default();
     if document.is_empty() {
         return Ok(changes);
     }
-    let fields = json_body::object(document, r#"{"w": "all"}"#)
-        .map_err(|problem| bad(problem.detail().trim_end_matches('.').to_owned()))?;
+    let fields = json_body::parse_object(document, r#"{"w": "all"}"#)
+        .map_err(|problem| invalid_properties(problem.detail().trim_end_matches('.').to_owned()))?;
     for (name, value) in fields.as_object().into_iter().flatten() {
         let text = match value {
             Json::String(text) => text.clone(),
@@ -195,14 +201,18 @@ fn changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
                 let names: Vec<&str> = items.iter().filter_map(Json::as_str).collect();
                 names.join(",")
             }
-            _ => return Err(bad(format!("invalid value for {name}: {value}"))),
+            _ => {
+                return Err(invalid_properties(format!(
+                    "invalid value for {name}: {value}"
+                )));
+            }
         };
-        changes.set(name, &text).map_err(bad)?;
+        changes.set(name, &text).map_err(invalid_properties)?;
     }
     Ok(changes)
 }
 
-fn document_of(document: &impl Serialize) -> HttpResponse {
+fn json_response(document: &impl Serialize) -> HttpResponse {
     // Strings and numbers always serialise.
     let mut bytes = serde_json::to_vec(document).unwrap_or_default();
     bytes.push(b'\n');
@@ -215,7 +225,7 @@ mod tests {
     use quorate_protocol::{ExpirySpec, Quorum};
 
     #[test]
-    fn paths() {
+    fn bucket_paths_are_recognised() {
         assert_eq!(BucketPath::split("/v1/buckets"), Some(BucketPath::All));
         assert_eq!(
             BucketPath::split("/v1/buckets/a%2Fb"),
@@ -233,23 +243,27 @@ mod tests {
     }
 
     #[test]
-    fn documents() {
-        let read =
-            changes(br#"{"n": 3, "w": "all", "r": 1, "sloppy": false, "regions": ["eu", "us"]}"#)
-                .unwrap();
+    fn property_documents_are_validated() {
+        let read = parse_property_changes(
+            br#"{"n": 3, "w": "all", "r": 1, "sloppy": false, "regions": ["eu", "us"]}"#,
+        )
+        .unwrap();
         assert_eq!(
             (read.n, read.w, read.r),
             (Some(3), Some(Quorum::All), Some(Quorum::Count(1)))
         );
         assert_eq!(read.sloppy, Some(false));
         assert_eq!(read.regions, Some(vec!["eu".to_owned(), "us".to_owned()]));
-        let named = changes(br#"{"keyspace": "shop"}"#).unwrap();
+        let named = parse_property_changes(br#"{"keyspace": "shop"}"#).unwrap();
         assert_eq!(named.keyspace.as_deref(), Some("shop"));
-        let ttl = |document: &[u8]| changes(document).unwrap().ttl;
+        let ttl = |document: &[u8]| parse_property_changes(document).unwrap().ttl;
         assert_eq!(ttl(br#"{"ttl": "1h"}"#), Some(ExpirySpec::Ms(3_600_000)));
         assert_eq!(ttl(br#"{"ttl": 60}"#), Some(ExpirySpec::Ms(60_000)));
         assert_eq!(ttl(br#"{"ttl": "none"}"#), Some(ExpirySpec::Unlimited));
-        assert_eq!(changes(b"").unwrap(), PropertyChanges::default());
+        assert_eq!(
+            parse_property_changes(b"").unwrap(),
+            PropertyChanges::default()
+        );
         for (bad, kind) in [
             (&b"[]"[..], ProblemKind::BadProperties),
             (b"{", ProblemKind::BadProperties),
@@ -262,7 +276,7 @@ mod tests {
             (br#"{"ttl": "999ms"}"#, ProblemKind::BadProperties),
             (br#"{"ttl": 0.5}"#, ProblemKind::BadProperties),
         ] {
-            let rejected = changes(bad).unwrap_err();
+            let rejected = parse_property_changes(bad).unwrap_err();
             assert_eq!(rejected.kind(), kind, "{}", String::from_utf8_lossy(bad));
         }
     }

@@ -1,4 +1,4 @@
-//! `/v1/cluster` and the paths below it, and `/metrics`: the status of the nodes.
+//! Cluster status routes: `/v1/cluster`, its subpaths, and `/metrics`.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -47,11 +47,11 @@ pub(crate) async fn overview(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
-    let json = layout(backend, parts).await?;
-    let status = status(backend, parts).await?;
-    let mut overview = Overview::new(&status, &parse(&json)?, 0);
+    let json = fetch_layout_json(backend, parts).await?;
+    let status = fetch_status(backend, parts).await?;
+    let mut overview = Overview::new(&status, &decode_layout(&json)?, 0);
     if overview.availability.is_none() {
-        match known_layouts(backend, parts).await {
+        match fetch_layout_status(backend, parts).await {
             Ok(known) => overview.check_availability(&status, &known),
             Err(_) => overview.warnings.push(Warning::new(
                 WarningCode::AvailabilityUnknown,
@@ -62,18 +62,21 @@ pub(crate) async fn overview(
     Ok(ok_json(&overview))
 }
 
-async fn known_layouts(
+async fn fetch_layout_status(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<Box<NodeLayoutStatus>, Problem> {
-    match backend.call(header(parts), Request::Layouts).await {
+    match backend.call(request_header(parts), Request::Layouts).await {
         Response::Layouts(known) => Ok(known),
         other => Err(unexpected_response(other)),
     }
 }
 
-async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterStatus, Problem> {
-    match backend.call(header(parts), Request::Status).await {
+async fn fetch_status(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<ClusterStatus, Problem> {
+    match backend.call(request_header(parts), Request::Status).await {
         Response::Status(status) => Ok(status),
         other => Err(unexpected_response(other)),
     }
@@ -84,32 +87,31 @@ pub(crate) async fn progress(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
-    let known = known_layouts(backend, parts).await?;
-    let status = status(backend, parts).await?;
+    let known = fetch_layout_status(backend, parts).await?;
+    let status = fetch_status(backend, parts).await?;
     Ok(ok_json(&LayoutProgress::new(&known, &status)))
 }
 
-/// The staged changes, and what they would do.
+/// Returns the staged layout changes and their effect.
 pub(crate) async fn plan(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
     let staged = staged_changes(backend, parts).await?;
     let plan = if staged.is_empty() {
-        // The console asks for this again and again.
+        // The console polls this route, so avoid computing a layout when nothing is staged.
         LayoutPlan {
-            version: layout_of(backend, parts).await?.version() + 1,
+            version: fetch_layout(backend, parts).await?.version() + 1,
             ..LayoutPlan::default()
         }
     } else {
-        let known = known_layouts(backend, parts).await?;
-        let status = status(backend, parts).await?;
+        let known = fetch_layout_status(backend, parts).await?;
+        let status = fetch_status(backend, parts).await?;
         // Computing a layout takes milliseconds, and this thread serves the whole node.
-        let computed = tokio::task::spawn_blocking(move || compute_plan(&known, &staged, &status));
-        let computed: Result<LayoutPlan, String> = computed
+        tokio::task::spawn_blocking(move || compute_plan(&known, &staged, &status))
             .await
-            .unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        computed.map_err(|why| Problem::new(ProblemKind::InvalidArgument, why))?
+            .unwrap_or_else(|error| resume_unwind(error.into_panic()))
+            .map_err(|reason| Problem::new(ProblemKind::InvalidArgument, reason))?
     };
     Ok(ok_json(&plan))
 }
@@ -133,7 +135,7 @@ async fn staged_changes(
 ) -> Result<BTreeMap<String, StagedChange>, Problem> {
     let header = Header {
         is_admin: true,
-        ..header(parts)
+        ..request_header(parts)
     };
     let mut staged = BTreeMap::new();
     let mut after = None;
@@ -159,10 +161,10 @@ async fn staged_changes(
                 Err(other) => return Err(unexpected_response(other)),
             };
             let name = &key[STAGED_PREFIX.len()..];
-            let changes = siblings
+            let mut changes: Vec<Option<StagedChange>> = siblings
                 .iter()
-                .map(|s| serde_json::from_slice(&s.value.data).ok());
-            let mut changes: Vec<Option<StagedChange>> = changes.collect();
+                .map(|s| serde_json::from_slice(&s.value.data).ok())
+                .collect();
             changes.dedup();
             let [Some(change)] = &changes[..] else {
                 return Err(Problem::new(
@@ -182,37 +184,37 @@ async fn staged_changes(
     }
 }
 
-fn parse(json: &[u8]) -> Result<Layout, Problem> {
-    parse_layout(json).map_err(|why| Problem::new(ProblemKind::Internal, why))
+fn decode_layout(json: &[u8]) -> Result<Layout, Problem> {
+    parse_layout(json).map_err(|reason| Problem::new(ProblemKind::Internal, reason))
 }
 
-/// The layout that the node knows.
-pub(crate) async fn layout_of(
+/// Fetches and decodes the node's current layout.
+pub(crate) async fn fetch_layout(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<Layout, Problem> {
-    parse(&layout(backend, parts).await?)
+    decode_layout(&fetch_layout_json(backend, parts).await?)
 }
 
-/// The layout that the node knows, as JSON.
-pub(crate) async fn layout(
+/// Fetches the node's current layout as JSON.
+pub(crate) async fn fetch_layout_json(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<bytes::Bytes, Problem> {
-    match backend.call(header(parts), Request::Describe).await {
+    match backend.call(request_header(parts), Request::Describe).await {
         Response::Described(description) => Ok(description.layout),
         other => Err(unexpected_response(other)),
     }
 }
 
-fn header(parts: &Parts) -> Header {
+fn request_header(parts: &Parts) -> Header {
     Header {
-        trace: trace::of(parts),
+        trace: trace::current(parts),
         ..Header::default()
     }
 }
 
-/// The problem to return if the response is a rejection or does not fit the request.
+/// Converts a rejection, a quorum timeout or a response of the wrong type into a problem.
 pub(crate) fn unexpected_response(response: Response) -> Problem {
     match response {
         Response::Rejected(rejection) => rejection.into(),

@@ -1,20 +1,21 @@
-//! The console: web pages that show the cluster, for people. Their source is in `crates/console`.
+//! Serves the web console, whose source is in `crates/console`.
 //!
-//! The pages are the same for everyone, so they need no token. Everything that they show comes from
-//! the HTTP API. The browser sends the user's token with each request.
+//! The files are the same for every user, so they need no token. All data comes from the HTTP API,
+//! to which the browser sends the user's token with each request.
 
 use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REFERRER_POLICY};
 use axum::response::Response as HttpResponse;
 
-use crate::http::request::request_id::random;
+use crate::http::request::request_id::random_u64;
 
 const PAGE: &str = "/";
 
-/// The policy of the page. Stored values have the same origin, so the origin alone must not allow a
-/// script or a style. The page names its own with a number that is new in each response.
-fn policy(nonce: &str) -> String {
+/// Returns the page's content security policy. Stored values share the console's origin, so the
+/// origin alone must not authorise a script or style. The page marks its own with a per-response
+/// nonce.
+fn content_security_policy(nonce: &str) -> String {
     format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; \
          img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
@@ -22,7 +23,7 @@ fn policy(nonce: &str) -> String {
     )
 }
 
-/// A file of the console.
+/// A console file that is embedded in the binary.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StaticAsset {
     media_type: &'static str,
@@ -32,7 +33,7 @@ pub(crate) struct StaticAsset {
 
 impl StaticAsset {
     /// The file at this path, if there is one.
-    pub(crate) fn at(path: &str) -> Option<StaticAsset> {
+    pub(crate) fn for_path(path: &str) -> Option<StaticAsset> {
         let (media_type, text) = match path {
             PAGE => (
                 "text/html; charset=utf-8",
@@ -67,9 +68,9 @@ impl StaticAsset {
             (REFERRER_POLICY, no_referrer),
         ]);
         let body = if self.is_page {
-            let nonce = format!("{:016x}{:016x}", random(), random());
-            // Letters, digits and punctuation are a valid header value.
-            if let Ok(policy) = HeaderValue::try_from(policy(&nonce)) {
+            let nonce = format!("{:016x}{:016x}", random_u64(), random_u64());
+            // The policy is printable ASCII, so it is always a valid header value.
+            if let Ok(policy) = HeaderValue::try_from(content_security_policy(&nonce)) {
                 headers.insert(CONTENT_SECURITY_POLICY, policy);
             }
             Body::from(self.text.replace("NONCE", &nonce))

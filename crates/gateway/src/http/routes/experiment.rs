@@ -15,13 +15,15 @@ pub(crate) async fn put(
     parts: &Parts,
     body: Body,
 ) -> Result<HttpResponse, Problem> {
-    let (document, _share) = gateway.read(parts, body).await?;
+    let (document, _permit) = gateway.read_body(parts, body).await?;
     headers::require_json(&parts.headers)?;
     let parsed = json_body::parse(document, |document| {
-        let json = json_body::object(document, r#"{"stopped": ["node-2"]}"#)?;
+        let json = json_body::parse_object(document, r#"{"stopped": ["node-2"]}"#)?;
         serde_json::from_value(json)
             .map_err(|error| Problem::malformed(format!("invalid experiment: {error}.")))
     });
-    let wanted = parsed.await?;
-    Ok(ok_json(&gateway.backend.experiment(Some(wanted)).await?))
+    let experiment = parsed.await?;
+    Ok(ok_json(
+        &gateway.backend.experiment(Some(experiment)).await?,
+    ))
 }

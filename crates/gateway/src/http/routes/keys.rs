@@ -1,4 +1,4 @@
-//! Requests on one key.
+//! Single-key requests: get, put, delete, CRDT update and TTL update.
 
 use axum::body::Body;
 use axum::http::header::{IF_MATCH, RANGE};
@@ -11,15 +11,15 @@ use quorate_protocol::{
     Write,
 };
 
-use crate::http::gateway::{Gateway, discard};
+use crate::http::gateway::{Gateway, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{conditions, headers, inputs, json_body, selection, trace};
 use crate::http::response::{crdt, render};
 
-/// Serves the routes for keys.
-pub(crate) async fn on_key(
+/// Handles a request for a single key.
+pub(crate) async fn handle_key_request(
     gateway: &Gateway,
     parts: &Parts,
     operation: Operation,
@@ -32,43 +32,48 @@ pub(crate) async fn on_key(
         metadata,
         condition,
         mut context,
-    } = match KeyRequest::of(parts, operation, path) {
+    } = match KeyRequest::parse(parts, operation, path) {
         Ok(request) => request,
         Err(problem) => {
-            discard(&parts.headers, body);
+            discard_body(&parts.headers, body);
             return Err(problem);
         }
     };
 
     // Held until the response arrives, because the body is in memory until then.
-    let mut _share = None;
-    let lifetime = params.lifetime;
+    let mut _permit = None;
+    let expiry = params.lifetime;
     let action = match operation {
         Operation::Put => {
-            let (data, share) = gateway.read(parts, body).await?;
-            _share = Some(share);
+            let (data, permit) = gateway.read_body(parts, body).await?;
+            _permit = Some(permit);
             let value = Value {
                 data,
                 content_type: metadata.content_type,
                 meta: metadata.meta,
             };
-            Some(Action::Put(vec![NewValue { value, lifetime }]))
+            Some(Action::Put(vec![NewValue {
+                value,
+                lifetime: expiry,
+            }]))
         }
         Operation::Change => {
-            let (document, share) = gateway.read(parts, body).await?;
-            _share = Some(share);
+            let (document, permit) = gateway.read_body(parts, body).await?;
+            _permit = Some(permit);
             headers::require_json(&parts.headers)?;
-            let parse = move |document: &[u8]| crdt::parse(document, lifetime);
-            let (change, seen) = json_body::parse(document, parse).await?;
-            context = seen;
+            let (change, body_context) = json_body::parse(document, move |document| {
+                crdt::parse_change(document, expiry)
+            })
+            .await?;
+            context = body_context;
             Some(Action::Change(change))
         }
         Operation::Delete => Some(Action::Delete),
         // A get with `touch` also sets the time to live.
-        _ => lifetime.map(Action::Expire),
+        _ => expiry.map(Action::Expire),
     };
     let (condition, context) = match path.route {
-        KeyRoute::Crdt => conditions::of_context(condition, context)?,
+        KeyRoute::Crdt => conditions::resolve_context_etag(condition, context)?,
         _ => (condition, context),
     };
     let options = params.options;
@@ -91,25 +96,30 @@ pub(crate) async fn on_key(
             Request::Write(Write { keys, options })
         }
     };
-    let (response, extras) = gateway.send_request(parts, &params, request).await?;
-    let response = render::of_key(operation, response).and_then(|response| {
+    let (response, response_metadata) = gateway.send_request(parts, &params, request).await?;
+    let response = render::key_result(operation, response).and_then(|response| {
         if let (Operation::Get, KeyResponse::Found(content)) = (operation, &response) {
             let crdt = match content {
                 KeyContent::Crdt(crdt) => Some(crdt.kind),
                 KeyContent::Values { .. } => None,
             };
             // A touch fails here only if it has raced with the creation of its bucket.
-            check_route(path, crdt).map_err(|problem| match lifetime {
-                Some(_) => problem.within("TTL updated, but the read failed"),
+            check_route_matches_kind(path, crdt).map_err(|problem| match expiry {
+                Some(_) => problem.prefix_detail("TTL updated, but the read failed"),
                 None => problem,
             })?;
         }
-        render::respond(operation, parts, response, extras.explanation.as_ref())
+        render::respond(
+            operation,
+            parts,
+            response,
+            response_metadata.explanation.as_ref(),
+        )
     });
-    extras.attach(response)
+    response_metadata.attach(response)
 }
 
-/// Rejects a touch on the route for values of another kind, before it changes the time to live.
+/// Rejects a `touch` whose route does not match the bucket kind, before the TTL is changed.
 async fn check_touch(
     gateway: &Gateway,
     parts: &Parts,
@@ -118,26 +128,27 @@ async fn check_touch(
 ) -> Result<(), Problem> {
     let header = Header {
         timeout_ms: params.timeout_ms,
-        trace: trace::of(parts),
+        trace: trace::current(parts),
         ..Header::default()
     };
-    // A node responds to this from its own bucket table.
-    let (bucket, action) = (path.decode()?.bucket, BucketAction::Show);
+    // The node serves this request from its local bucket table.
+    let bucket = path.decode()?.bucket;
+    let action = BucketAction::Show;
     let show = Request::Bucket(BucketRequest { bucket, action });
     match gateway.backend.call(header, show).await {
         // A bucket that was never used has no values, and no kind yet.
-        Response::Bucket(shown) if shown.has_fixed_kind() || shown.version > 0 => {
-            let kind = shown.kind.parse().ok();
-            check_route(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
+        Response::Bucket(info) if info.has_fixed_kind() || info.version > 0 => {
+            let kind = info.kind.parse().ok();
+            check_route_matches_kind(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
         }
         Response::Rejected(rejection) => Err(rejection.into()),
         _ => Ok(()),
     }
 }
 
-/// Refuses to return a value on the route for values of another kind. `crdt` is the kind of the
-/// bucket, unless it has whole values.
-fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Problem> {
+/// Rejects a read whose route (`keys` or `crdt`) does not match the bucket kind. `crdt` is the
+/// bucket's kind, or `None` if the bucket stores opaque values.
+fn check_route_matches_kind(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Problem> {
     if crdt.is_some() == (path.route == KeyRoute::Crdt) {
         return Ok(());
     }
@@ -156,7 +167,7 @@ fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Proble
     Err(rejection.into())
 }
 
-/// Everything in a request on a key except its body.
+/// The parsed path, query and headers of a single-key request.
 struct KeyRequest {
     target: Target,
     params: Params,
@@ -166,17 +177,17 @@ struct KeyRequest {
 }
 
 impl KeyRequest {
-    fn of(parts: &Parts, operation: Operation, path: KeyPath<'_>) -> Result<Self, Problem> {
+    fn parse(parts: &Parts, operation: Operation, path: KeyPath<'_>) -> Result<Self, Problem> {
         let target = path.decode()?;
         let params = params::parse(operation, parts.uri.query())?;
         let metadata = match operation {
-            Operation::Put => headers::metadata(&parts.headers)?,
+            Operation::Put => headers::parse_metadata(&parts.headers)?,
             _ => headers::ValueMetadata::default(),
         };
-        let context = headers::context(&parts.headers)?;
+        let context = headers::context_from_header(&parts.headers)?;
         let condition = match operation {
-            Operation::Get => selection::check(&parts.headers).map(|()| None)?,
-            _ => conditions::of(&parts.headers)?,
+            Operation::Get => selection::check_syntax(&parts.headers).map(|()| None)?,
+            _ => conditions::from_headers(&parts.headers)?,
         };
         let may_fail = parts.headers.contains_key(IF_MATCH) || parts.headers.contains_key(RANGE);
         if operation == Operation::Get && params.lifetime.is_some() && may_fail {

@@ -1,4 +1,4 @@
-//! Listings: one page as a JSON document, or the whole bucket as a stream of lines.
+//! Key listings: one page as a JSON document, or the whole bucket as newline-delimited JSON.
 //!
 //! `GET /v1/buckets/B/keys` returns `{"keys": [...], "next": "..."}`. `next` is the `after` of the
 //! next request, or null at the end (see `cursor`).
@@ -8,15 +8,13 @@
 //! previous one, so a slow reader costs one page of memory. That page is reserved before the stream
 //! begins.
 //!
-//! With `values=true`, the response has what each key holds, in the form of the results of a batch.
-//! A page is then
-//! `{"items": [{"key": "...", "context": "...", "siblings": [...]}], "next": "..."}`, and the lines
-//! of a stream are such items.
+//! With `values=true`, the response includes each key's values, in the same format as batch
+//! results. A page is then `{"items": [{"key": "...", "context": "...", "siblings": [...]}],
+//! "next": "..."}`, and a stream has one item per line.
 //!
-//! After the start of the stream, an error can no longer change the HTTP status. The last line is
-//! then `{"error":{...}}` with the problem document. The gateway also aborts the connection instead
-//! of ending the stream. So even clients that ignore the line do not mistake the listing for a
-//! complete one.
+//! Once a stream has started, an error can no longer change the HTTP status, so the last line is
+//! `{"error":{...}}` with the problem document. The gateway also aborts the connection, so that
+//! even clients that ignore this line do not mistake the listing for a complete one.
 
 use std::io;
 
@@ -34,7 +32,7 @@ use serde::Serialize;
 
 use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::request::key_path::bounded;
+use crate::http::request::key_path::decode_segment;
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{accept, cursor, trace};
 use crate::http::response::crdt;
@@ -43,16 +41,16 @@ use crate::http::response::render::{JSON, NDJSON};
 use crate::http::response::siblings::{self, SegmentedBody};
 use crate::shared::access::RestrictedBackend;
 
-/// How many times the gateway requests a page before it aborts the stream, and the first pause
-/// between two attempts. The pause doubles each time. All attempts together take long enough for a
-/// short overload or the loss of a node.
+/// The number of attempts per page before the stream is aborted. With exponential backoff, they
+/// outlast a brief overload or a node failure.
 const ATTEMPTS_MAX: u32 = 5;
 const BACKOFF: Backoff = Backoff::from_millis(50, 400);
 
-/// The memory of a stream: one page with the longest keys. A page with larger values reserves more.
+/// The memory reserved for a stream: one page of maximum-length keys. A page with larger values
+/// reserves more.
 const PAGE_BYTES_MAX: usize = LIST_KEYS_DEFAULT as usize * KEY_BYTES_MAX;
 
-/// The size at which a page of values ends, unless the client asks for another one, in bytes.
+/// The default size limit for the values in one page, in bytes.
 const VALUE_BYTES_DEFAULT: u32 = 1024 * 1024;
 
 /// The parameters of a listing.
@@ -60,25 +58,25 @@ struct ListingRequest {
     header: Header,
     list: ListRequest,
     /// How many keys are still to be returned. For a stream, this may be more than one page.
-    left: u64,
+    remaining: u64,
 }
 
 /// Responds to a listing of the bucket in the path.
-pub(crate) async fn on_keys(
+pub(crate) async fn list_keys(
     gateway: &Gateway,
     parts: &Parts,
     bucket: &str,
 ) -> Result<HttpResponse, Problem> {
-    let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
+    let bucket = decode_segment("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
-    let is_stream = accept::wants_lines(&parts.headers);
+    let is_stream = accept::wants_ndjson(&parts.headers);
     let request = ListingRequest::new(bucket, params, is_stream, parts)?;
     if is_stream {
         let memory = gateway.response_memory(parts);
-        let page = memory.reserve(PAGE_BYTES_MAX)?;
-        lines(gateway.backend.clone(), request, memory, page).await
+        let reservation = memory.reserve(PAGE_BYTES_MAX)?;
+        respond_with_stream(gateway.backend.clone(), request, memory, reservation).await
     } else {
-        page(&gateway.backend, request).await
+        respond_with_page(&gateway.backend, request).await
     }
 }
 
@@ -89,14 +87,14 @@ impl ListingRequest {
         is_stream: bool,
         parts: &Parts,
     ) -> Result<Self, Problem> {
-        let no_effect = |name, why| Err(ParamError::NoEffect { name, why }.into());
+        let no_effect = |name, reason| Err(ParamError::NoEffect { name, why: reason }.into());
         if params.max_bytes > 0 && !params.values {
             return no_effect("max_bytes", "requires values=true");
         }
         if params.options.sloppy == Some(true) {
             return no_effect("sloppy", "sloppy quorums are not supported for listings");
         }
-        let left = match params.limit {
+        let remaining = match params.limit {
             None if is_stream => u64::MAX,
             None => u64::from(LIST_KEYS_DEFAULT),
             Some(limit) if !is_stream && limit > u64::from(LIST_KEYS_MAX) => {
@@ -115,7 +113,7 @@ impl ListingRequest {
         Ok(ListingRequest {
             header: Header {
                 timeout_ms: params.timeout_ms,
-                trace: trace::of(parts),
+                trace: trace::current(parts),
                 ..Header::default()
             },
             list: ListRequest {
@@ -134,20 +132,26 @@ impl ListingRequest {
                 values: params.values,
                 partition: None,
             },
-            left,
+            remaining,
         })
     }
 
-    /// Requests the next page, with at most `most` keys.
-    async fn next(&mut self, backend: &RestrictedBackend, most: u32) -> Result<Listing, Problem> {
-        self.list.limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(most);
+    /// Fetches the next page, with at most `keys_max` keys.
+    async fn next_page(
+        &mut self,
+        backend: &RestrictedBackend,
+        keys_max: u32,
+    ) -> Result<Listing, Problem> {
+        self.list.limit = u32::try_from(self.remaining)
+            .unwrap_or(u32::MAX)
+            .min(keys_max);
         let request = Request::List(self.list.clone());
         match backend.call(self.header.clone(), request).await {
             Response::Listed(listing) => {
-                self.left = self.left.saturating_sub(listing.keys.len() as u64);
+                self.remaining = self.remaining.saturating_sub(listing.keys.len() as u64);
                 self.list.after = listing.next.clone().or(self.list.after.take());
                 if listing.next.is_none() {
-                    self.left = 0;
+                    self.remaining = 0;
                 }
                 Ok(listing)
             }
@@ -166,31 +170,34 @@ impl ListingRequest {
         }
     }
 
-    /// Like [`ListingRequest::next`], but retries after temporary errors.
-    async fn next_with_retries(&mut self, backend: &RestrictedBackend) -> Result<Listing, Problem> {
+    /// Like [`ListingRequest::next_page`], but retries after transient errors.
+    async fn next_page_with_retries(
+        &mut self,
+        backend: &RestrictedBackend,
+    ) -> Result<Listing, Problem> {
         for retries in 0..ATTEMPTS_MAX - 1 {
-            match self.next(backend, LIST_KEYS_DEFAULT).await {
+            match self.next_page(backend, LIST_KEYS_DEFAULT).await {
                 Err(problem) if problem.is_transient() => {
                     tokio::time::sleep(BACKOFF.delay(retries)).await
                 }
                 result => return result,
             }
         }
-        self.next(backend, LIST_KEYS_DEFAULT).await
+        self.next_page(backend, LIST_KEYS_DEFAULT).await
     }
 }
 
-/// One page.
-async fn page(
+/// Responds with a single page as a JSON document.
+async fn respond_with_page(
     backend: &RestrictedBackend,
     mut request: ListingRequest,
 ) -> Result<HttpResponse, Problem> {
-    let listing = request.next(backend, LIST_KEYS_MAX).await?;
+    let listing = request.next_page(backend, LIST_KEYS_MAX).await?;
     let next = to_json(&listing.next.as_deref().map(cursor::encode));
     let mut body = if request.list.values {
         let mut body = b"{\"items\":[".to_vec();
-        for (at, item) in items(listing)?.into_iter().enumerate() {
-            if at > 0 {
+        for (index, item) in render_items(listing)?.into_iter().enumerate() {
+            if index > 0 {
                 body.push(b',');
             }
             item.into_bytes().for_each(|bytes| body.extend(bytes));
@@ -202,41 +209,43 @@ async fn page(
     };
     body.extend(format!(",\"next\":{next}}}").into_bytes());
     let mut response = HttpResponse::new(Body::empty());
-    let out = response.headers_mut();
-    out.insert(CONTENT_TYPE, JSON);
-    out.insert(VARY, HeaderValue::from_static("accept"));
-    out.insert(CONTENT_LENGTH, body.len().into());
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, JSON);
+    headers.insert(VARY, HeaderValue::from_static("accept"));
+    headers.insert(CONTENT_LENGTH, body.len().into());
     *response.body_mut() = Body::from(body);
     Ok(response)
 }
 
 /// The contents of each listed key, as JSON.
-fn items(listing: Listing) -> Result<Vec<SegmentedBody>, Problem> {
+fn render_items(listing: Listing) -> Result<Vec<SegmentedBody>, Problem> {
     let contents = listing.keys.into_iter().zip(listing.contents);
-    contents.map(|(key, content)| item(key, content)).collect()
+    contents
+        .map(|(key, content)| render_item(key, content))
+        .collect()
 }
 
 /// The contents of a key, as single-line JSON.
-pub(super) fn item(key: String, content: KeyContent) -> Result<SegmentedBody, Problem> {
+pub(super) fn render_item(key: String, content: KeyContent) -> Result<SegmentedBody, Problem> {
     match content {
         KeyContent::Values { siblings, context } => {
             let opening = format!("{{\"key\":{},", to_json(&key));
             Ok(siblings::json(&opening, siblings, &context, None))
         }
         KeyContent::Crdt(crdt) => {
-            let mut document = crdt::show(&crdt)?;
+            let mut document = crdt::to_document(&crdt)?;
             document["key"] = key.into();
-            Ok(SegmentedBody::of_json(document.to_string()))
+            Ok(SegmentedBody::from_json(document.to_string()))
         }
     }
 }
 
-/// Strings, and lists of strings, always serialise.
+/// Serialises a value to JSON, which cannot fail for strings and lists of strings.
 fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-/// The state of a stream.
+/// The state of a streaming listing.
 enum StreamState {
     /// A page has arrived, and its lines can be sent.
     Lines(RestrictedBackend, ListingRequest, Listing),
@@ -244,32 +253,31 @@ enum StreamState {
     More(RestrictedBackend, ListingRequest),
 }
 
-/// Returns all pages, one after the other. The first page is requested before the response begins,
-/// so that a rejection gets an HTTP status.
-async fn lines(
+/// Streams all pages as newline-delimited JSON. The first page is fetched before the response
+/// begins, so that a rejection gets an HTTP status.
+async fn respond_with_stream(
     backend: RestrictedBackend,
     mut request: ListingRequest,
     memory: ResponseMemory,
-    page: MemoryGuard,
+    reservation: MemoryGuard,
 ) -> Result<HttpResponse, Problem> {
-    let first = request.next(&backend, LIST_KEYS_DEFAULT).await?;
+    let first = request.next_page(&backend, LIST_KEYS_DEFAULT).await?;
     let pages = stream::unfold(
         Some(StreamState::Lines(backend, request, first)),
         async |state| {
-            let (backend, mut request, listing) = match state? {
+            let (backend, mut request, mut listing) = match state? {
                 StreamState::Lines(backend, request, listing) => (backend, request, listing),
-                StreamState::More(_, ListingRequest { left: 0, .. }) => return None,
+                StreamState::More(_, ListingRequest { remaining: 0, .. }) => return None,
                 StreamState::More(backend, mut request) => {
-                    match request.next_with_retries(&backend).await {
+                    match request.next_page_with_retries(&backend).await {
                         Ok(listing) => (backend, request, listing),
                         Err(problem) => return Some((Err(problem), None)),
                     }
                 }
             };
             // A page may be empty without being the last one, but a chunk must not be empty.
-            let mut listing = listing;
-            while listing.keys.is_empty() && request.left > 0 {
-                match request.next_with_retries(&backend).await {
+            while listing.keys.is_empty() && request.remaining > 0 {
+                match request.next_page_with_retries(&backend).await {
                     Ok(next) => listing = next,
                     Err(problem) => return Some((Err(problem), None)),
                 }
@@ -278,7 +286,7 @@ async fn lines(
                 return None;
             }
             let lines = if request.list.values {
-                items(listing).map(item_lines)
+                render_items(listing).map(item_lines)
             } else {
                 Ok(key_lines(&listing.keys))
             };
@@ -287,8 +295,8 @@ async fn lines(
     );
     let pages = pages.flat_map(move |lines| {
         let held = lines.and_then(|lines| match lines.len() {
-            length if length <= PAGE_BYTES_MAX => Ok(page.keep(lines)),
-            length => Ok(memory.reserve(length)?.keep(lines)),
+            length if length <= PAGE_BYTES_MAX => Ok(reservation.attach_to(lines)),
+            length => Ok(memory.reserve(length)?.attach_to(lines)),
         });
         match held {
             Ok(lines) => stream::iter([Ok(lines)]).left_stream(),
@@ -296,13 +304,13 @@ async fn lines(
         }
     });
     let mut response = HttpResponse::new(Body::from_stream(pages));
-    let out = response.headers_mut();
-    out.insert(CONTENT_TYPE, NDJSON);
-    out.insert(VARY, HeaderValue::from_static("accept"));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, NDJSON);
+    headers.insert(VARY, HeaderValue::from_static("accept"));
     Ok(response)
 }
 
-/// Ends a stream: sends an error line, and then breaks the response off.
+/// Ends a stream by sending an error line and then aborting the response.
 fn abort(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
     tracing::warn!("listing aborted");
     stream::iter([Ok(error_line(problem))]).chain(stream::once(async {
@@ -322,7 +330,7 @@ fn key_lines(keys: &[String]) -> Bytes {
     let size = keys.iter().map(|key| key.len() + 12).sum();
     let mut lines = Vec::with_capacity(size);
     for key in keys {
-        line(&mut lines, &JsonLine { key });
+        append_json_line(&mut lines, &JsonLine { key });
     }
     lines.into()
 }
@@ -342,12 +350,12 @@ fn error_line(problem: &Problem) -> Bytes {
         error: &'a Problem,
     }
     let mut lines = Vec::new();
-    line(&mut lines, &JsonLine { error: problem });
+    append_json_line(&mut lines, &JsonLine { error: problem });
     lines.into()
 }
 
-fn line(lines: &mut Vec<u8>, what: &impl Serialize) {
+fn append_json_line(lines: &mut Vec<u8>, value: &impl Serialize) {
     // Writing to memory cannot fail, and strings always serialise.
-    let _ = serde_json::to_writer(&mut *lines, what);
+    let _ = serde_json::to_writer(&mut *lines, value);
     lines.push(b'\n');
 }

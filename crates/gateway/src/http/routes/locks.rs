@@ -1,4 +1,4 @@
-//! Lock requests. The key's owner executes them, and the gateway adds a long poll for waiters.
+//! Lock requests. The key's write owner executes them, and the gateway long-polls for waiters.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::http::request::params::{self, Operation, Params};
 use crate::http::response::{fencing, render};
 
 /// Acquires, renews or releases the lock in the path.
-pub(crate) async fn on_lock(
+pub(crate) async fn handle_lock_request(
     gateway: &Gateway,
     parts: &Parts,
     operation: Operation,
@@ -28,16 +28,16 @@ pub(crate) async fn on_lock(
     let Target { bucket, key } = path.decode()?;
     let params = params::parse(operation, parts.uri.query())?;
     let Some(id) = &params.lock_id else {
-        let why = "missing parameter 'id'; use a new random id per acquisition.";
-        return Err(Problem::new(ProblemKind::BadParameter, why).with("parameter", "id"));
+        let detail = "missing parameter 'id'; use a new random id per acquisition.";
+        return Err(Problem::new(ProblemKind::BadParameter, detail).with("parameter", "id"));
     };
     let action = Action::Lock(lock_operation(operation, id, &params)?);
     let request = Request::Write(Write::one(KeyWrite::new(&bucket, &key, action)));
     let (mut response, _) = gateway
         .send_request(parts, &params, request.clone())
         .await?;
-    // The client counts its lease from before this request, so the gateway waits only once: for at
-    // most a third of the lease.
+    // The client measures its lease from before it sent this request, so the gateway waits only
+    // once, for at most a third of the lease.
     if let Response::Lock(LockOutcome::Busy(busy)) = &response
         && params.wait_ms > 0
     {
@@ -48,8 +48,8 @@ pub(crate) async fn on_lock(
             result = timeout(wait, watch.wait_for_lock(id, busy)) => result == Ok(true),
             Some(()) = ShutdownSignal::wait(parts.extensions.get().cloned()) => false,
         };
-        // A client that waits for exactly its heartbeat interval is in a loop, and makes the next
-        // attempt itself. Omitting this one halves the attempts of an idle waiter.
+        // A client that waits for exactly its heartbeat interval is polling in a loop, and will
+        // retry by itself. Skipping this retry halves the requests of an idle waiter.
         if has_advanced || busy.retry_after_ms != params.wait_ms {
             response = gateway.send_request(parts, &params, request).await?.0;
         }
@@ -68,8 +68,8 @@ fn lock_operation(
         Operation::Release => LockOperation::Release(id),
         _ => LockOperation::Acquire {
             client: LockClient {
-                // All requests with one id need the same name. The client's address may change
-                // behind a load balancer.
+                // The name defaults to the id, because it must be the same in all requests with
+                // that id, and the client's address may change behind a load balancer.
                 name: params.lock_name.as_ref().unwrap_or(&id).clone(),
                 id,
                 lease_ms: params.lease_ms.unwrap_or(LOCK_LEASE_MS_DEFAULT),
@@ -86,18 +86,18 @@ fn respond(operation: Operation, key: &str, response: Response) -> Result<HttpRe
         Response::Lock(LockOutcome::Acquired { token }) => Some(token),
         Response::Lock(LockOutcome::Done) => None,
         Response::Lock(LockOutcome::Busy(busy)) => {
-            let why = format!("lock '{key}' is held by {}.", busy.holder);
-            return Err(Problem::new(ProblemKind::Locked, why).with("holder", busy.holder));
+            let detail = format!("lock '{key}' is held by {}.", busy.holder);
+            return Err(Problem::new(ProblemKind::Locked, detail).with("holder", busy.holder));
         }
         Response::Lock(LockOutcome::NotHeld) => {
-            let why = format!("lock '{key}' is not held by the specified id.");
-            return Err(Problem::new(ProblemKind::LockNotHeld, why));
+            let detail = format!("lock '{key}' is not held by the specified id.");
+            return Err(Problem::new(ProblemKind::LockNotHeld, detail));
         }
         Response::QuorumTimeout(missed) => {
-            let advice = "retry with the same id";
-            return Err(Problem::quorum_timeout(missed, advice));
+            let hint = "retry with the same id";
+            return Err(Problem::quorum_timeout(missed, hint));
         }
-        other => return Err(render::failure(operation, other)),
+        other => return Err(render::failure_to_problem(operation, other)),
     };
     let mut response = StatusCode::NO_CONTENT.into_response();
     fencing::attach(&mut response, token);

@@ -1,4 +1,4 @@
-//! The routes: `table` finds them, and each group of paths has a module.
+//! The route handlers, one module per group of paths. `table` maps requests to routes.
 
 pub(crate) mod batch;
 pub(crate) mod buckets;

@@ -1,10 +1,9 @@
-//! `POST /v1/cluster/repair`: runs anti-entropy exchanges now.
+//! `POST /v1/cluster/repair`: runs anti-entropy on demand.
 //!
-//! With `?partition=P` the gateway returns one JSON document, after the replicas of that partition
-//! have compared their data. Without the parameter, it repairs all partitions, one after the other,
-//! and returns a line of JSON for each. It stops if the client disconnects. If a partition could
-//! not be repaired completely, the reasons are in `unfinished`, and the gateway continues with the
-//! next partition.
+//! With `?partition=P`, the gateway returns one JSON document after the partition's replicas have
+//! compared their data. Without the parameter, it repairs all partitions sequentially and streams
+//! one JSON line per partition, until the client disconnects. If a partition cannot be repaired
+//! completely, `unfinished` lists the reasons, and the gateway continues with the next partition.
 
 use std::convert::Infallible;
 
@@ -32,22 +31,22 @@ pub(crate) struct RepairedPartition {
     result: RepairSummary,
 }
 
-/// The response to a request for repairs.
-pub(crate) async fn on_repair(
+/// Repairs one partition or all of them.
+pub(crate) async fn handle_repair(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<HttpResponse, Problem> {
     let header = Header {
         timeout_ms: TIMEOUT_MAX.as_millis() as u32,
-        trace: trace::of(parts),
+        trace: trace::current(parts),
         ..Header::default()
     };
-    if let Some(partition) = partition(parts.uri.query())? {
+    if let Some(partition) = parse_partition(parts.uri.query())? {
         let result = repair(backend, header, partition).await?;
         let line = RepairedPartition { partition, result };
         return Ok(ok_json(&line));
     }
-    let layout = cluster::layout_of(backend, parts).await?;
+    let layout = cluster::fetch_layout(backend, parts).await?;
     // The first partition is repaired before the response begins, so that a rejection gets an HTTP
     // status.
     let first = repair(backend, header.clone(), 0).await?;
@@ -69,7 +68,7 @@ pub(crate) async fn on_repair(
                     },
                 },
             };
-            let line = Bytes::from(text(&RepairedPartition { partition, result }) + "\n");
+            let line = Bytes::from(to_json(&RepairedPartition { partition, result }) + "\n");
             Some((Ok::<_, Infallible>(line), (backend, partition + 1, None)))
         }
     });
@@ -77,7 +76,7 @@ pub(crate) async fn on_repair(
 }
 
 /// The partition in the query, or `None` if the query is empty.
-fn partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
+fn parse_partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
     let query = query.unwrap_or_default();
     if query.is_empty() {
         return Ok(None);
@@ -104,7 +103,7 @@ async fn repair(
     }
 }
 
-fn text(line: &RepairedPartition) -> String {
+fn to_json(line: &RepairedPartition) -> String {
     // Strings, numbers and lists always serialise.
     serde_json::to_string(line).unwrap_or_default()
 }

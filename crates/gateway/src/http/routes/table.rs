@@ -1,4 +1,4 @@
-//! The routing table: finds the route of a request, and declares the inputs of each route.
+//! The routing table: maps a request to its route, and declares each route's inputs.
 
 use axum::http::Method;
 use axum::http::request::Parts;
@@ -11,7 +11,7 @@ use crate::http::request::inputs::{Header, InputSpec};
 use crate::http::request::key_path::{self, KeyPath, KeyRoute};
 use crate::http::request::params::Operation;
 
-/// A method on a path. The names of buckets are not decoded yet.
+/// A resolved method and path. Bucket names are still percent-encoded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Route<'a> {
     Key(Operation, KeyPath<'a>),
@@ -39,40 +39,41 @@ pub(crate) enum Route<'a> {
 }
 
 impl<'a> Route<'a> {
-    /// The route of a request.
+    /// Resolves a request's route.
     ///
     /// # Errors
-    /// A problem, if there is no such path, or if the path has no such method.
-    pub(crate) fn of(parts: &'a Parts) -> Result<Self, Problem> {
-        let (path, method) = (parts.uri.path(), &parts.method);
+    /// Fails if the path is unknown, or does not support the method.
+    pub(crate) fn resolve(parts: &'a Parts) -> Result<Self, Problem> {
+        let path = parts.uri.path();
+        let method = &parts.method;
         let is_get = matches!(*method, Method::GET | Method::HEAD);
-        let is_watch = method == Method::GET && accept::wants_events(&parts.headers);
-        let allow = |methods| Err(Problem::method_not_allowed(method.as_str(), methods));
+        let is_watch = method == Method::GET && accept::wants_event_stream(&parts.headers);
+        let allow_only = |methods| Err(Problem::method_not_allowed(method.as_str(), methods));
         let only_get = |route| {
             if is_get {
                 Ok(route)
             } else {
-                allow("GET, HEAD")
+                allow_only("GET, HEAD")
             }
         };
         if let Some(path) = KeyPath::split(path) {
             return match (path.route, method) {
                 (KeyRoute::Ttl, &Method::PUT) => Ok(Route::Key(Operation::Expire, path)),
-                (KeyRoute::Ttl, _) => allow("PUT"),
+                (KeyRoute::Ttl, _) => allow_only("PUT"),
                 (KeyRoute::Locks, &Method::POST) => Ok(Route::Lock(Operation::Acquire, path)),
                 (KeyRoute::Locks, &Method::PUT) => Ok(Route::Lock(Operation::Renew, path)),
                 (KeyRoute::Locks, &Method::DELETE) => Ok(Route::Lock(Operation::Release, path)),
-                (KeyRoute::Locks, _) => allow("POST, PUT, DELETE"),
+                (KeyRoute::Locks, _) => allow_only("POST, PUT, DELETE"),
                 _ if is_watch => Ok(Route::WatchKey(path)),
                 _ if is_get => Ok(Route::Key(Operation::Get, path)),
                 (_, &Method::DELETE) => Ok(Route::Key(Operation::Delete, path)),
                 (KeyRoute::Keys, &Method::PUT) => Ok(Route::Key(Operation::Put, path)),
-                (KeyRoute::Keys, _) => allow("GET, HEAD, PUT, DELETE"),
+                (KeyRoute::Keys, _) => allow_only("GET, HEAD, PUT, DELETE"),
                 (KeyRoute::Crdt, &Method::POST) => Ok(Route::Key(Operation::Change, path)),
-                (KeyRoute::Crdt, _) => allow("GET, HEAD, POST, DELETE"),
+                (KeyRoute::Crdt, _) => allow_only("GET, HEAD, POST, DELETE"),
             };
         }
-        if let Some(bucket) = key_path::bucket_of_keys(path) {
+        if let Some(bucket) = key_path::parse_listing_path(path) {
             if is_watch {
                 return Ok(Route::WatchPrefix(bucket));
             }
@@ -84,19 +85,19 @@ impl<'a> Route<'a> {
                 (BucketPath::One(name), _) if is_get => Ok(Route::GetBucket(name)),
                 (BucketPath::One(name), &Method::PUT) => Ok(Route::PutBucket(name)),
                 (BucketPath::One(name), &Method::DELETE) => Ok(Route::DropBucket(name)),
-                (BucketPath::One(_), _) => allow("GET, HEAD, PUT, DELETE"),
+                (BucketPath::One(_), _) => allow_only("GET, HEAD, PUT, DELETE"),
             };
         }
-        if let Some(file) = console::StaticAsset::at(path) {
+        if let Some(file) = console::StaticAsset::for_path(path) {
             return only_get(Route::Console(file));
         }
         match (path, method) {
             ("/v1/batch", &Method::POST) => Ok(Route::Batch),
             ("/v1/cluster/repair", &Method::POST) => Ok(Route::Repair),
-            ("/v1/batch" | "/v1/cluster/repair", _) => allow("POST"),
+            ("/v1/batch" | "/v1/cluster/repair", _) => allow_only("POST"),
             ("/v1/cluster/experiment", &Method::PUT) => Ok(Route::PutExperiment),
             ("/v1/cluster/experiment", _) if is_get => Ok(Route::GetExperiment),
-            ("/v1/cluster/experiment", _) => allow("GET, HEAD, PUT"),
+            ("/v1/cluster/experiment", _) => allow_only("GET, HEAD, PUT"),
             ("/v1/cluster", _) => only_get(Route::Overview),
             ("/v1/cluster/layout", _) => only_get(Route::Layout),
             ("/v1/cluster/plan", _) => only_get(Route::Plan),
@@ -149,7 +150,7 @@ impl<'a> Route<'a> {
             | Route::Progress
             | Route::GetExperiment
             | Route::OpenApi => none,
-            Route::Health | Route::Readiness => none.unknown_parameters(),
+            Route::Health | Route::Readiness => none.ignore_unknown_parameters(),
             Route::Console(_) => return None,
         })
     }

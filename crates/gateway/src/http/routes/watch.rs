@@ -2,13 +2,13 @@
 //!
 //! | event | data |
 //! |---|---|
-//! | `value` | what a key holds, like an item of a listing with values |
+//! | `value` | the key's values, in the format of a listing item |
 //! | `absent` | `{"key":"..."}`: the key has no value |
-//! | `ready` | `{}`: the events so far are the present values |
+//! | `ready` | `{}`: all current values have been sent |
 //! | `problem` | a problem document; the stream ends |
 //!
-//! The id of an event has the sessions of the keys that changed last. A client that reconnects
-//! sends it as `Last-Event-ID`, and then gets no older state of these keys.
+//! An event's id contains the session tokens of the most recently changed keys. A reconnecting
+//! client sends it as `Last-Event-ID`, and then never receives an older state of those keys.
 
 use std::convert::{Infallible, identity};
 use std::time::Duration;
@@ -28,10 +28,10 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::listing::item;
+use super::listing::render_item;
 use crate::http::gateway::{Gateway, ShutdownSignal};
 use crate::http::problem::{Problem, ProblemKind};
-use crate::http::request::key_path::{KeyPath, bounded};
+use crate::http::request::key_path::{KeyPath, decode_segment};
 use crate::http::request::params;
 use crate::http::response::memory::ResponseMemory;
 use crate::http::response::render::EVENT_STREAM;
@@ -39,58 +39,59 @@ use crate::shared::connections::WatchGuard;
 use crate::shared::notify::{ReadinessCheck, TOKEN_CHECK_INTERVAL, WatchAccount};
 use crate::shared::resource_pool::ResourcePermit;
 
-/// How long the response waits for the first event. A problem within this time gets an HTTP status.
+/// How long the response waits for the first event, so that an early failure gets an HTTP status.
 const FIRST_EVENT_TIME: Duration = Duration::from_secs(2);
-/// A quiet stream sends a comment about this often. So proxies keep it open, and clients notice
-/// its loss.
+/// The approximate interval at which an idle stream sends an SSE comment, so that proxies keep it
+/// open and clients detect a lost connection.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// The pause of a stream whose client has used up its memory for responses.
+/// How long a stream pauses when its client has exhausted its response memory.
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
-/// A chunk takes no more events once it has this size, in bytes.
+/// The size in bytes at which no more events are added to a chunk.
 const CHUNK_BYTES: usize = 32 << 10;
-/// The steps for sending a chunk, and for each of its events. Each byte takes one more step.
+/// The cost, in throttle steps, of sending a chunk and each of its events. Each byte costs one more
+/// step.
 const CHUNK_STEPS: usize = 16 << 10;
 const EVENT_STEPS: usize = 256;
-/// The steps for encoding one byte of an event.
+/// The cost, in throttle steps, of encoding one byte of an event.
 const ENCODING_STEPS: usize = 8;
-/// A stream lets other tasks run after encoding so many bytes of one value.
+/// A stream yields to other tasks after encoding this many bytes of one value.
 const ENCODING_SLICE_BYTES: usize = 256 << 10;
-/// The id of an event has at most this many sessions, and this many bytes. Proxies limit the size
-/// of headers.
+/// The maximum number of session tokens and bytes in an event id, because proxies limit header
+/// sizes.
 const ID_SESSIONS_MAX: usize = 4;
 const ID_BYTES_MAX: usize = 4 << 10;
 
 /// Watches the key in the path.
-pub(crate) async fn on_key(
+pub(crate) async fn watch_key(
     gateway: &Gateway,
     parts: &Parts,
     path: KeyPath<'_>,
 ) -> Result<HttpResponse, Problem> {
     let target = path.decode()?;
-    prefix_in(parts, &[])?;
+    parse_prefix(parts, &[])?;
     respond(gateway, parts, target.bucket, Target::Key(target.key)).await
 }
 
 /// Watches the keys of the bucket in the path that have the prefix in the query.
-pub(crate) async fn on_keys(
+pub(crate) async fn watch_prefix(
     gateway: &Gateway,
     parts: &Parts,
     bucket: &str,
 ) -> Result<HttpResponse, Problem> {
-    let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
-    let prefix = prefix_in(parts, &["prefix"])?;
+    let bucket = decode_segment("bucket name", bucket, BUCKET_BYTES_MAX)?;
+    let prefix = parse_prefix(parts, &["prefix"])?;
     if prefix.len() > KEY_BYTES_MAX {
-        let why = format!("prefix too long (limit {KEY_BYTES_MAX} bytes).");
-        return Err(Problem::new(ProblemKind::BadParameter, why));
+        let detail = format!("prefix too long (limit {KEY_BYTES_MAX} bytes).");
+        return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     respond(gateway, parts, bucket, Target::Prefix(prefix)).await
 }
 
-/// Reads the query. It may have only these parameters, although the route has others.
-fn prefix_in(parts: &Parts, known: &[&'static str]) -> Result<String, Problem> {
-    let prefix = params::at_most_one(parts.uri.query(), known);
-    let prefix =
-        prefix.map_err(|problem| problem.within("invalid watch request (text/event-stream)"))?;
+/// Parses the `prefix` parameter. A watch accepts only the `known` parameters, even though its path
+/// accepts others without a watch.
+fn parse_prefix(parts: &Parts, known: &[&'static str]) -> Result<String, Problem> {
+    let prefix = params::parse_single(parts.uri.query(), known)
+        .map_err(|problem| problem.prefix_detail("invalid watch request (text/event-stream)"))?;
     Ok(prefix.unwrap_or_default())
 }
 
@@ -100,7 +101,7 @@ async fn respond(
     bucket: String,
     target: Target,
 ) -> Result<HttpResponse, Problem> {
-    let sessions = sessions_of(&parts.headers)?;
+    let sessions = parse_last_event_id(&parts.headers)?;
     gateway.backend.check_reads(&bucket)?;
     gateway.backend.ready().map_err(not_ready)?;
     let (mut watch, account) = gateway.watch(&bucket, target);
@@ -108,11 +109,11 @@ async fn respond(
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
-    let open = WatchGuard::new(parts.extensions.get());
+    let guard = WatchGuard::new(parts.extensions.get());
     let first = timeout(FIRST_EVENT_TIME, watch.next()).await.ok();
     let events = EventStream {
-        next: first.transpose().inspect_err(|_| open.count_failure())?,
-        open,
+        next: first.transpose().inspect_err(|_| guard.count_failure())?,
+        guard,
         watch,
         account,
         readiness: ReadinessCheck::default(),
@@ -130,8 +131,8 @@ async fn respond(
         Some(match chunk? {
             Ok(chunk) => (chunk, Some(events)),
             Err(problem) => {
-                events.open.count_failure();
-                // `EventSource` always reconnects.
+                events.guard.count_failure();
+                // `EventSource` always reconnects, so a permanent error sets a long retry delay.
                 let retry_ms = if problem.is_transient() {
                     1_000
                 } else {
@@ -148,26 +149,27 @@ async fn respond(
     let chunks = chunks.flat_map(stream::iter);
     let chunks = stream::iter([Bytes::from_static(b"retry: 1000\n\n")]).chain(chunks);
     let mut response = HttpResponse::new(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
-    let out = response.headers_mut();
-    out.insert(CONTENT_TYPE, EVENT_STREAM);
-    out.insert(VARY, HeaderValue::from_static("accept"));
-    // Otherwise nginx holds events back until its buffer is full.
-    out.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, EVENT_STREAM);
+    headers.insert(VARY, HeaderValue::from_static("accept"));
+    // Otherwise nginx delays events until its buffer is full.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
-fn not_ready(why: String) -> Problem {
-    let why = format!("node is not ready: {why}; retry the watch on another node.");
-    Problem::new(ProblemKind::NotReady, why)
+fn not_ready(reason: String) -> Problem {
+    let detail = format!("node is not ready: {reason}; retry the watch on another node.");
+    Problem::new(ProblemKind::NotReady, detail)
 }
 
-/// The id of an event: the keys that changed last and their sessions.
-fn id_of(watcher: &Watcher) -> String {
+/// Builds an event id from the most recently changed keys and their session tokens.
+fn event_id(watcher: &Watcher) -> String {
     let mut parts = Vec::new();
     let mut length = 0;
     for (key, session) in watcher.sessions().take(ID_SESSIONS_MAX) {
-        let part = [key.as_bytes(), session].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-        let part = part.join(".");
+        let part = [key.as_bytes(), session]
+            .map(|bytes| URL_SAFE_NO_PAD.encode(bytes))
+            .join(".");
         if length + part.len() < ID_BYTES_MAX {
             length += part.len() + 1;
             parts.push(part);
@@ -176,23 +178,25 @@ fn id_of(watcher: &Watcher) -> String {
     parts.join(",")
 }
 
-/// The keys and sessions in `Last-Event-ID`. `None` if the request has no id.
-fn sessions_of(headers: &HeaderMap) -> Result<Option<Vec<(String, Bytes)>>, Problem> {
+/// Parses the keys and session tokens in `Last-Event-ID`. Returns `None` if the request has no id.
+fn parse_last_event_id(headers: &HeaderMap) -> Result<Option<Vec<(String, Bytes)>>, Problem> {
     let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) else {
         return Ok(None);
     };
-    let parse = |part: &str| {
-        let (key, session) = part.split_once('.')?;
-        let [key, session] = [key, session].map(|text| URL_SAFE_NO_PAD.decode(text).ok());
-        Some((String::from_utf8(key?).ok()?, session?.into()))
-    };
     let parts = id.to_str().unwrap_or_default().splitn(ID_SESSIONS_MAX, ',');
-    let sessions: Option<Vec<_>> = parts.map(parse).collect();
+    let sessions: Option<Vec<_>> = parts.map(parse_key_and_session).collect();
     sessions.map(Some).ok_or_else(|| {
         Problem::malformed(
             "invalid header 'last-event-id'; pass the id of a previous event unchanged.",
         )
     })
+}
+
+fn parse_key_and_session(part: &str) -> Option<(String, Bytes)> {
+    let (key, session) = part.split_once('.')?;
+    let key = URL_SAFE_NO_PAD.decode(key).ok()?;
+    let session = URL_SAFE_NO_PAD.decode(session).ok()?;
+    Some((String::from_utf8(key).ok()?, session.into()))
 }
 
 impl From<WatchError> for Problem {
@@ -207,7 +211,7 @@ impl From<WatchError> for Problem {
     }
 }
 
-/// An encoded value that all streams of a watcher send, with its memory.
+/// An encoded value shared by all streams of a watcher, with its memory reservation.
 struct CachedPayload {
     text: Bytes,
     _memory: ResourcePermit,
@@ -219,12 +223,12 @@ impl AsRef<[u8]> for CachedPayload {
     }
 }
 
-/// The stream of one client.
+/// The server-sent event stream of one client.
 struct EventStream {
     watch: Watch,
     account: WatchAccount,
     readiness: ReadinessCheck,
-    open: WatchGuard,
+    guard: WatchGuard,
     /// An event that was taken from the watch, and not sent yet.
     next: Option<Event>,
     bucket: String,
@@ -234,18 +238,19 @@ struct EventStream {
 }
 
 impl EventStream {
-    /// Waits for the next part of the response. `None` if the frontend closes.
+    /// Waits for the next chunk of the response. Returns `None` when the frontend shuts down.
     async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
-        let closes = ShutdownSignal::wait(self.closing.clone());
+        let shutdown = ShutdownSignal::wait(self.closing.clone());
         tokio::select! {
             biased;
-            Some(()) = closes => None,
+            Some(()) = shutdown => None,
             chunk = self.wait_for_chunk() => Some(chunk),
         }
     }
 
     async fn wait_for_chunk(&mut self) -> Result<Vec<Bytes>, Problem> {
-        let (began, interval) = (Instant::now(), TOKEN_CHECK_INTERVAL);
+        let started = Instant::now();
+        let interval = TOKEN_CHECK_INTERVAL;
         loop {
             if self.next.is_none() {
                 self.next = timeout(interval, self.watch.next())
@@ -260,34 +265,39 @@ impl EventStream {
             self.gateway.backend.check_reads(&self.bucket)?;
             let ready = self.readiness.check(&self.gateway.backend);
             ready.map_err(not_ready)?;
-            if let Some(event) = self.next.as_ref().filter(|_| may_send) {
+            if may_send && let Some(event) = &self.next {
                 self.account.throttle.admit(CHUNK_STEPS).await;
-                if let Ok(estimate) = self.memory.reserve(text_bytes(event) + 2 * CHUNK_BYTES) {
-                    let pieces = self.chunk().await?;
+                if let Ok(estimate) = self.memory.reserve(payload_bytes(event) + 2 * CHUNK_BYTES) {
+                    let pieces = self.encode_chunk().await?;
                     let size = pieces.iter().map(Bytes::len).sum();
                     self.account.throttle.charge(size);
-                    // The chunk keeps only the memory that it needs.
+                    // Replace the estimated reservation with one for the actual size.
                     drop(estimate);
                     let memory = self.memory.reserve(size)?;
-                    return Ok(pieces.into_iter().map(|piece| memory.keep(piece)).collect());
+                    return Ok(pieces
+                        .into_iter()
+                        .map(|piece| memory.attach_to(piece))
+                        .collect());
                 }
                 sleep(MEMORY_PAUSE).await;
             }
-            if began.elapsed() + interval > HEARTBEAT {
+            if started.elapsed() + interval > HEARTBEAT {
                 return Ok(vec![Bytes::from_static(b":\n\n")]);
             }
         }
     }
 
-    /// The next event, and the small ones that are ready behind it. A large value is not copied.
-    async fn chunk(&mut self) -> Result<Vec<Bytes>, Problem> {
-        let (mut pieces, mut text) = (Vec::new(), Vec::new());
+    /// Encodes the next event, and any small events that are ready after it. Large values are not
+    /// copied.
+    async fn encode_chunk(&mut self) -> Result<Vec<Bytes>, Problem> {
+        let mut pieces = Vec::new();
+        let mut text = Vec::new();
         while let Some(event) = self.next.take() {
             self.account.throttle.charge(EVENT_STEPS);
             match event {
                 Event::Key(key, Some(snapshot)) => {
                     text.extend(b"event: value\ndata: ");
-                    let data = self.encode_once(&key, &snapshot).await?;
+                    let data = self.encode_cached(&key, &snapshot).await?;
                     if data.len() > CHUNK_BYTES {
                         pieces.extend([Bytes::from(std::mem::take(&mut text)), data]);
                     } else {
@@ -300,21 +310,26 @@ impl EventStream {
                 Event::Ready => text.extend(b"event: ready\ndata: {}"),
             }
             self.next = self.watch.try_next()?;
-            let fits = |next: &Event| text.len() + text_bytes(next) <= CHUNK_BYTES;
-            if !pieces.is_empty() || !self.next.as_ref().is_some_and(fits) {
+            let next_fits = self
+                .next
+                .as_ref()
+                .is_some_and(|next| text.len() + payload_bytes(next) <= CHUNK_BYTES);
+            if !pieces.is_empty() || !next_fits {
                 break;
             }
             text.extend(b"\n\n");
         }
-        text.extend(format!("\nid: {}\n\n", self.watch.inspect(id_of)?).bytes());
+        text.extend(format!("\nid: {}\n\n", self.watch.inspect(event_id)?).bytes());
         pieces.push(text.into_boxed_slice().into());
         Ok(pieces)
     }
 
-    /// The data of a `value` event. The first stream keeps it for the others, if it has the memory.
-    async fn encode_once(&self, key: &str, snapshot: &Snapshot) -> Result<Bytes, Problem> {
-        // The error is the result that is not kept.
-        let keep = || async move {
+    /// Returns the data of a `value` event. The first stream to encode it caches it for the others,
+    /// if memory allows.
+    async fn encode_cached(&self, key: &str, snapshot: &Snapshot) -> Result<Bytes, Problem> {
+        // The cell stores only `Ok` values, so a result that must not be cached is returned as
+        // `Err`.
+        let encode_for_cache = || async move {
             let text = self.encode(key, snapshot).await.map_err(Err)?;
             let mut _memory = self.account.cache_share();
             if self.watch.is_shared() && _memory.grow(size_of::<CachedPayload>() + text.len()) {
@@ -323,13 +338,14 @@ impl EventStream {
                 Err(Ok(text))
             }
         };
-        let kept = snapshot.encoded.get_or_try_init(keep).await;
-        kept.cloned().or_else(identity)
+        let cached = snapshot.encoded.get_or_try_init(encode_for_cache).await;
+        cached.cloned().or_else(identity)
     }
 
     async fn encode(&self, key: &str, snapshot: &Snapshot) -> Result<Bytes, Problem> {
-        let (mut text, mut yielded_at) = (Vec::new(), 0);
-        for piece in item(key.to_owned(), snapshot.content.clone())?.into_bytes() {
+        let mut text = Vec::new();
+        let mut yielded_at = 0;
+        for piece in render_item(key.to_owned(), snapshot.content.clone())?.into_bytes() {
             text.extend_from_slice(&piece);
             self.account.throttle.charge(piece.len() * ENCODING_STEPS);
             if text.len() > yielded_at + ENCODING_SLICE_BYTES {
@@ -342,7 +358,7 @@ impl EventStream {
 }
 
 /// The size of the value in an event, in bytes. Before it is encoded, this is an estimate.
-fn text_bytes(event: &Event) -> usize {
+fn payload_bytes(event: &Event) -> usize {
     let Event::Key(_, Some(snapshot)) = event else {
         return 0;
     };

@@ -19,8 +19,8 @@ use super::inbox::ReceiveBuffer;
 use super::info::info;
 use super::multi::{MultiQueue, needs_earlier_commands};
 use super::session::Session;
-use crate::redis::budget::size_of;
-use crate::redis::execution::pipeline::{Pipeline, prevent_repetition};
+use crate::redis::budget::command_bytes;
+use crate::redis::execution::pipeline::{Pipeline, prevent_unsafe_retry};
 use crate::redis::execution::scripts::script_keys;
 use crate::redis::execution::transaction::time;
 use crate::redis::execution::watch::watch_keys;
@@ -32,11 +32,11 @@ use crate::shared::connections::OpenConnection;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
 use crate::shared::resource_pool::ClientAddress;
 
-/// The first words of the lines of an HTTP request.
-const BROWSER: [&[u8]; 2] = [b"post", b"host:"];
+/// Command names that identify an HTTP request: the first words of its request and header lines.
+const HTTP_KEYWORDS: [&[u8]; 2] = [b"post", b"host:"];
 
-/// A client that has closed its side of the connection may still read. So it gets this time for a
-/// subscription.
+/// The grace period in which a `SUBSCRIBE` can complete after the client has half-closed the
+/// connection. Such a client may still be reading.
 const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 
 /// A connection of a Redis client.
@@ -45,16 +45,16 @@ pub(super) struct Connection {
     session: Session,
     client: ClientAddress,
     address: SocketAddr,
-    place: Arc<OpenConnection>,
-    /// The commands after `MULTI`.
+    slot: Arc<OpenConnection>,
+    /// The commands queued since `MULTI`.
     multi: Option<MultiQueue>,
-    /// The node that has taken the last message of this connection.
-    publishes_at: Option<NodeId>,
-    is_over: bool,
+    /// The node that accepted this connection's last `PUBLISH`.
+    publish_node: Option<NodeId>,
+    must_close: bool,
 }
 
-/// Whether a client without a token may send a command, although it needs one.
-fn is_open(command: &Command) -> bool {
+/// Whether a command is allowed before authentication.
+fn is_allowed_before_auth(command: &Command) -> bool {
     use FrontendCommand::{Auth, Hello, Quit, Reset};
     matches!(
         command.run,
@@ -62,8 +62,8 @@ fn is_open(command: &Command) -> bool {
     )
 }
 
-/// Whether a client that [only listens](Session::only_listens) may send a command.
-fn is_for_listeners(command: &Command) -> bool {
+/// Whether a command is allowed in [subscriber mode](Session::is_in_subscriber_mode).
+fn is_allowed_in_subscriber_mode(command: &Command) -> bool {
     use FrontendCommand::{Ping, Quit, Reset, Subscribe};
     matches!(
         command.run,
@@ -71,7 +71,8 @@ fn is_for_listeners(command: &Command) -> bool {
     )
 }
 
-/// Whether the reply to a command is sent alone. It may have another version than those before.
+/// Whether a command needs its own pipeline, because its reply may use a different RESP version
+/// than earlier replies.
 fn ends_pipeline(command: &Command) -> bool {
     use FrontendCommand::{Hello, Reset, Subscribe};
     matches!(
@@ -80,11 +81,16 @@ fn ends_pipeline(command: &Command) -> bool {
     )
 }
 
-/// Waits until a client has left, or has lost its token.
-async fn gone(caller: Arc<ClientContext>, inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>) {
+/// Waits until the client disconnects or its token becomes invalid.
+async fn wait_for_disconnect(
+    caller: Arc<ClientContext>,
+    inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>,
+) {
     tokio::time::sleep(HALF_CLOSED_TIME).await;
     while caller.backend.denied().is_none()
-        && timeout(TOKEN_CHECK_INTERVAL, inbox.closed()).await.is_err()
+        && timeout(TOKEN_CHECK_INTERVAL, inbox.wait_for_close())
+            .await
+            .is_err()
     {}
 }
 
@@ -93,33 +99,34 @@ impl Connection {
         frontend: Arc<Frontend>,
         client: ClientAddress,
         address: SocketAddr,
-        place: Arc<OpenConnection>,
+        slot: Arc<OpenConnection>,
     ) -> Connection {
         Connection {
             session: Session::new(&frontend, client),
             frontend,
             client,
             address,
-            place,
+            slot,
             multi: None,
-            publishes_at: None,
-            is_over: false,
+            publish_node: None,
+            must_close: false,
         }
     }
 
-    /// Serves the client until it leaves, or until the frontend closes and all replies are sent.
+    /// Serves the client until it disconnects, or until the frontend shuts down and all replies are
+    /// sent.
     pub(super) async fn serve<S: AsyncRead + AsyncWrite>(
         mut self,
         stream: S,
         mut closing: tokio::sync::watch::Receiver<bool>,
     ) -> io::Result<()> {
         let frontend = Arc::clone(&self.frontend);
-        let (from, mut to) = tokio::io::split(stream);
-        let mut inbox = ReceiveBuffer::new(from, Arc::clone(&frontend), self.client);
-        while !self.is_over {
+        let (reader, mut writer) = tokio::io::split(stream);
+        let mut inbox = ReceiveBuffer::new(reader, Arc::clone(&frontend), self.client);
+        while !self.must_close {
             self.session.check_subscriptions();
             if let Some(subscriber) = self.session.subscriber() {
-                let pushing = Box::pin(self.push(subscriber, &mut inbox, &mut to));
+                let pushing = Box::pin(self.send_pushes(subscriber, &mut inbox, &mut writer));
                 tokio::select! {
                     biased;
                     pushed = pushing => pushed?,
@@ -128,37 +135,41 @@ impl Connection {
             }
             let share = self.session.caller.backend.share_of(&frontend.replies);
             let mut pipeline = Pipeline::new(&frontend.executor, share);
-            self.take_commands(&mut inbox, &mut pipeline).await;
+            self.read_commands(&mut inbox, &mut pipeline).await;
             if !pipeline.is_empty() || pipeline.is_full {
                 let is_large = pipeline.is_large();
-                // The memory of the replies is free after they were sent.
+                // The reply memory remains reserved until the replies are sent.
                 let (mut replies, _memory) = pipeline
                     .finish(
                         &frontend.channels,
                         &frontend.context.stats,
-                        &mut self.publishes_at,
+                        &mut self.publish_node,
                     )
                     .await;
-                prevent_repetition(&mut replies, !is_large && inbox.is_drained());
-                let pieces = ReplyWriter::new(replies, self.session.version, false);
-                let sent = inbox.send(&mut to, pieces).await?;
-                // Until now, the memory of the commands has covered their small replies.
+                prevent_unsafe_retry(&mut replies, !is_large && inbox.is_drained());
+                let chunks = ReplyWriter::new(replies, self.session.version, false);
+                let sent = inbox.send(&mut writer, chunks).await?;
+                // The commands' reservation also covered their small replies, so it is only
+                // released now.
                 inbox.taken_bytes = self.multi.as_ref().map_or(0, MultiQueue::bytes)
                     + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
-                frontend.context.stats.sent(sent);
+                frontend.context.stats.count_sent_bytes(sent);
                 self.session.caller.charge_bytes(sent);
-                // Commands that were not read yet have not run.
-                self.is_over |= *closing.borrow();
+                // Closing here is safe, because unread commands have not run.
+                self.must_close |= *closing.borrow();
                 continue;
             }
-            let (is_idle, idle_max) = (inbox.is_empty(), frontend.context.limits.idle_max);
+            let is_idle = inbox.is_empty();
+            let idle_max = frontend.context.limits.idle_max;
             let has_token = self.session.caller.credential.is_some();
             let needs_token = self.session.needs_token();
-            let wakeup = self.session.subscriber().map(|own| own.wakeup.notified());
-            let wakeup =
-                OptionFuture::from(wakeup.map(|wakeup| timeout(TOKEN_CHECK_INTERVAL, wakeup)));
-            self.is_over = self.is_over
+            let wakeup = OptionFuture::from(
+                self.session
+                    .subscriber()
+                    .map(|subscriber| timeout(TOKEN_CHECK_INTERVAL, subscriber.wakeup.notified())),
+            );
+            self.must_close = self.must_close
                 || tokio::select! {
                     biased;
                     more = inbox.wait() => !more?,
@@ -169,134 +180,143 @@ impl Connection {
                     }
                 };
         }
-        inbox.close(to).await
+        inbox.close(writer).await
     }
 
-    /// Sends the messages that wait. Fails if the subscriber was closed, or has lost its token.
-    async fn push(
+    /// Sends the queued pub/sub messages. Fails if the subscriber was closed or its token is no
+    /// longer valid.
+    async fn send_pushes(
         &self,
         subscriber: &Subscriber,
         inbox: &mut ReceiveBuffer<impl AsyncRead + Unpin>,
-        to: &mut (impl AsyncWrite + Unpin),
+        writer: &mut (impl AsyncWrite + Unpin),
     ) -> io::Result<()> {
-        let (session, mut queue) = (&self.session, std::mem::take(&mut *subscriber.queue()));
-        let ends = async {
-            let closes = || timeout(TOKEN_CHECK_INTERVAL, subscriber.must_close.notified());
-            while session.caller.backend.denied().is_none() && closes().await.is_err() {}
+        let session = &self.session;
+        let mut queue = std::mem::take(&mut *subscriber.queue());
+        let aborted = async {
+            while session.caller.backend.denied().is_none() {
+                let must_close = subscriber.must_close.notified();
+                if timeout(TOKEN_CHECK_INTERVAL, must_close).await.is_ok() {
+                    break;
+                }
+            }
         };
         let pushes = std::mem::take(&mut queue.pushes);
         let sending = async {
             if !pushes.is_empty() {
                 session.caller.wait_for_quota().await;
             }
-            let pieces = ReplyWriter::new(pushes, session.version, true);
-            inbox.send(to, pieces).await
+            let chunks = ReplyWriter::new(pushes, session.version, true);
+            inbox.send(writer, chunks).await
         };
         let sent = tokio::select! {
             biased;
-            () = ends => return Err(io::ErrorKind::ConnectionAborted.into()),
+            () = aborted => return Err(io::ErrorKind::ConnectionAborted.into()),
             sent = sending => sent?,
         };
         subscriber.memory.release(queue.taken_bytes);
-        self.frontend.context.stats.sent(sent);
+        self.frontend.context.stats.count_sent_bytes(sent);
         session.caller.charge_bytes(sent);
         Ok(())
     }
 
-    /// Takes the commands that have arrived.
-    async fn take_commands<R: AsyncRead + Unpin>(
+    /// Parses and dispatches the commands received so far, until the pipeline is full.
+    async fn read_commands<R: AsyncRead + Unpin>(
         &mut self,
         inbox: &mut ReceiveBuffer<R>,
         pipeline: &mut Pipeline,
     ) {
-        while pipeline.has_capacity(inbox.needs_token) && !self.is_over {
+        while pipeline.has_capacity(inbox.needs_token) && !self.must_close {
             let next = match inbox.next().await {
                 Ok(Some(argv)) if pipeline.is_empty() => self.session.check_token().map(|()| argv),
                 Ok(Some(argv)) => Ok(argv),
                 Ok(None) => return,
-                // The pipeline releases its memory when it has run.
+                // Running the pipeline will release memory.
                 Err(Error::OutOfMemory(_)) if !pipeline.is_empty() => return,
                 Err(error) => Err(error),
             };
             let argv = match next {
                 Ok(argv) => argv,
                 Err(error) => {
-                    self.is_over = true;
+                    self.must_close = true;
                     return pipeline.reply(Some("unknown"), Reply::Error(error)).await;
                 }
             };
-            // A web page can send requests to this TCP port. Their bodies may contain commands.
-            if BROWSER
+            // Guards against cross-protocol scripting: a web page can POST commands to this port.
+            if HTTP_KEYWORDS
                 .iter()
                 .any(|argument| argv[0].eq_ignore_ascii_case(argument))
             {
-                let why = "received HTTP request on the Redis port";
+                let reason = "received HTTP request on the Redis port";
                 let actor = self.session.caller.backend.actor();
-                actor.authorization_failed("request", &why);
+                actor.authorization_failed("request", &reason);
                 self.frontend.context.stats.count("http", Outcome::Denied);
                 self.frontend
                     .context
                     .stats
-                    .log_first_rejection("http", Outcome::Denied, &why);
-                self.is_over = true;
+                    .log_first_rejection("http", Outcome::Denied, &reason);
+                self.must_close = true;
                 return;
             }
             let command = Command::of(&argv);
             let ends_pipeline = command.as_ref().is_ok_and(|command| ends_pipeline(command));
-            let may_log_in = command.as_ref().is_ok_and(|command| is_open(command));
-            if !may_log_in && pipeline.is_empty() && !self.place.claim(None) {
+            let may_log_in = command
+                .as_ref()
+                .is_ok_and(|command| is_allowed_before_auth(command));
+            if !may_log_in && pipeline.is_empty() && !self.slot.claim(None) {
                 if !argv[0].eq_ignore_ascii_case(b"ping") {
-                    return self.reject(pipeline).await;
+                    return self.reject_over_limit(pipeline).await;
                 }
-                // A probe needs no slot, but the next command does.
+                // A health probe needs no connection slot, but the next command does.
                 pipeline.is_full = true;
             }
             let caller = &self.session.caller;
             if pipeline.is_empty() {
                 caller.wait_for_quota().await;
             } else if ends_pipeline || !caller.admit() {
-                // The commands before it must not wait.
+                // Run the earlier commands first, so that they do not wait for this one.
                 return inbox.put_back(argv);
             }
-            let bytes = size_of(&argv);
+            let bytes = command_bytes(&argv);
             caller.charge_bytes(bytes);
             pipeline.bytes += bytes;
             pipeline.is_full |= ends_pipeline;
             inbox.taken_bytes += bytes;
-            let (limits, run) = (inbox.limits(), command.as_ref().map(|command| &command.run));
+            let limits = inbox.limits();
+            let run = command.as_ref().map(|command| &command.run);
             if matches!(run, Ok(ExecutionMode::Frontend(FrontendCommand::Subscribe))) {
-                // A subscription may read many keys. This work ends with its client.
-                let gone = Box::pin(gone(Arc::clone(caller), inbox));
+                // Subscribing may read many keys, so cancel it if the client disconnects.
+                let disconnected = Box::pin(wait_for_disconnect(Arc::clone(caller), inbox));
                 tokio::select! {
                     biased;
-                    () = Box::pin(self.take(command, argv, limits, pipeline)) => {}
-                    () = gone => self.is_over = true,
+                    () = Box::pin(self.dispatch(command, argv, limits, pipeline)) => {}
+                    () = disconnected => self.must_close = true,
                 }
             } else {
-                self.take(command, argv, limits, pipeline).await;
+                self.dispatch(command, argv, limits, pipeline).await;
             }
             inbox.needs_token = self.session.needs_token();
             if may_log_in {
                 // The replies of further commands are charged to the new credential.
                 pipeline.is_full = true;
                 if let Some(name) = &self.session.caller.credential
-                    && !(self.place.claim(Some(name)) && inbox.assign(name))
+                    && !(self.slot.claim(Some(name)) && inbox.assign(name))
                 {
-                    return self.reject(pipeline).await;
+                    return self.reject_over_limit(pipeline).await;
                 }
             }
         }
     }
 
-    /// Ends a connection beyond the limit.
-    async fn reject(&mut self, pipeline: &mut Pipeline) {
-        self.is_over = true;
+    /// Closes a connection that exceeds the connection limit.
+    async fn reject_over_limit(&mut self, pipeline: &mut Pipeline) {
+        self.must_close = true;
         let error = Error::invalid("max number of clients reached");
         pipeline.reply(None, Reply::Error(error)).await;
     }
 
-    /// Takes a command. Most commands only join the pipeline.
-    async fn take(
+    /// Checks and dispatches one command. Most commands are only added to the pipeline.
+    async fn dispatch(
         &mut self,
         command: Result<&'static Command, Error>,
         argv: Vec<Bytes>,
@@ -307,8 +327,12 @@ impl Connection {
             Ok(command) => command.name,
             Err(_) => Command::label(&argv[0]),
         };
-        if self.session.needs_token() && !command.as_ref().is_ok_and(|command| is_open(command)) {
-            // A load balancer has no token, and must still see whether the node works.
+        if self.session.needs_token()
+            && !command
+                .as_ref()
+                .is_ok_and(|command| is_allowed_before_auth(command))
+        {
+            // Load balancers send `PING` without a token, and must still see the node's readiness.
             let not_ready = (name == "ping").then(|| self.session.check_ready().err());
             if name != "ping" {
                 self.session.log_missing_token();
@@ -318,25 +342,29 @@ impl Connection {
             return pipeline.reply(Some(name), Reply::Error(error)).await;
         }
         if name == "unknown" {
-            // The error shows arguments, which do not belong in the log.
-            let why = format!("unknown command '{}'", shown(&argv[0]).escape_debug());
+            // The client's error quotes the arguments, which must not be logged.
+            let reason = format!("unknown command '{}'", shown(&argv[0]).escape_debug());
             self.frontend
                 .context
                 .stats
-                .log_first_rejection(name, Outcome::Unsupported, &why);
+                .log_first_rejection(name, Outcome::Unsupported, &reason);
         }
-        if self.session.only_listens() && command.as_ref().is_ok_and(|c| !is_for_listeners(c)) {
-            let why = format!(
+        if self.session.is_in_subscriber_mode()
+            && command
+                .as_ref()
+                .is_ok_and(|c| !is_allowed_in_subscriber_mode(c))
+        {
+            let reason = format!(
                 "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
                  RESET are allowed in this context"
             );
-            let error = Reply::Error(Error::Invalid(why.into()));
+            let error = Reply::Error(Error::Invalid(reason.into()));
             return pipeline.reply(Some(name), error).await;
         }
         if let Some(multi) = &mut self.multi
             && command
                 .as_ref()
-                .map_or(true, |command| MultiQueue::takes(command))
+                .map_or(true, |command| MultiQueue::should_queue(command))
         {
             return match multi.add(command, argv, limits) {
                 Ok(()) => {
@@ -351,7 +379,7 @@ impl Connection {
             Ok(command)
                 if matches!(command.run, ExecutionMode::Frontend(FrontendCommand::Exec)) =>
             {
-                if let Err(error) = self.execute(pipeline).await {
+                if let Err(error) = self.exec(pipeline).await {
                     pipeline.reply(Some(name), Reply::Error(error)).await;
                 }
             }
@@ -361,10 +389,12 @@ impl Connection {
     }
 
     /// `EXEC`: runs the commands of a transaction.
-    async fn execute(&mut self, pipeline: &mut Pipeline) -> Result<(), Error> {
-        let multi = self.multi.take();
-        let multi = multi.ok_or(Error::invalid("EXEC without MULTI"))?;
-        let why = match (self.unwatch(), multi.finish()) {
+    async fn exec(&mut self, pipeline: &mut Pipeline) -> Result<(), Error> {
+        let multi = self
+            .multi
+            .take()
+            .ok_or(Error::invalid("EXEC without MULTI"))?;
+        let reason = match (self.unwatch(), multi.finish()) {
             (Some(watch), _) if watch.has_failed => "a previous WATCH failed",
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
@@ -376,7 +406,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        let error = format!("EXECABORT Transaction discarded because {why}");
+        let error = format!("EXECABORT Transaction discarded because {reason}");
         Err(Error::from_text(error))
     }
 
@@ -391,17 +421,18 @@ impl Connection {
         added.map(|()| Reply::ok())
     }
 
-    /// Ends the watch, and returns it.
+    /// Clears and returns the connection's watch.
     fn unwatch(&mut self) -> Option<Arc<Watch>> {
-        // Without a watch, the caller stays the same, and its waiting commands need not run yet.
+        // Return before `make_mut`: a new caller would force the pending commands to run.
         self.session.caller.watch.as_ref()?;
         Arc::make_mut(&mut self.session.caller).watch.take()
     }
 
     /// Runs a command, or adds it to the pipeline.
     async fn run(&mut self, command: &'static Command, args: &[Bytes], pipeline: &mut Pipeline) {
-        let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, args));
-        pipeline.spend(size_of(args)).await;
+        let caller = &self.session.caller;
+        let arguments = Arguments::new(command.name, args);
+        pipeline.spend(command_bytes(args)).await;
         let reply = match command.run {
             ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) => {
                 return pipeline.add(caller, command, args).await;
@@ -410,12 +441,12 @@ impl Connection {
                 let mut budget = Budget::for_values(self.frontend.context.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
-                // A step takes about as long as a byte.
+                // A budget step costs about as much time as processing a byte.
                 pipeline.spend(steps - budget.steps()).await;
                 reply
             }
             ExecutionMode::MultiKey(..) => {
-                match Box::pin(pipeline.add_together(caller, command, args)).await {
+                match Box::pin(pipeline.add_multi_key(caller, command, args)).await {
                     Ok(()) => return,
                     Err(error) => Err(error),
                 }
@@ -428,7 +459,7 @@ impl Connection {
             {
                 Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
                 Err(error) if error.is_limit() => {
-                    let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
+                    let keys: Vec<_> = script_keys(args).unwrap_or_default().iter().collect();
                     Box::pin(pipeline.reject_hash_tags(caller, &keys, &error)).await;
                     Err(error)
                 }
@@ -439,7 +470,7 @@ impl Connection {
             }
             ExecutionMode::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, args)).await {
-                    // The confirmations wait in the queue of the subscriber.
+                    // The confirmations are already in the subscriber's queue.
                     Ok(()) => return self.frontend.context.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
                 }
@@ -451,7 +482,7 @@ impl Connection {
         pipeline.reply(Some(command.name), reply.into()).await;
     }
 
-    /// Carries out a command on the connection, on the server, or on a whole database.
+    /// Runs a command that applies to the connection, the server or a whole database.
     async fn run_locally(
         &mut self,
         command: FrontendCommand,
@@ -460,25 +491,26 @@ impl Connection {
     ) -> Result<Reply, Error> {
         use FrontendCommand as P;
         if needs_earlier_commands(command) {
-            // It sees the effect of all commands before it.
+            // The command must see the effects of all earlier commands.
             pipeline.run().await;
             pipeline.is_full = true;
         }
         let caller = Arc::clone(&self.session.caller);
-        let (session, frontend) = (&mut self.session, &self.frontend);
-        let scanner = frontend.scans.of(&caller);
+        let session = &mut self.session;
+        let frontend = &self.frontend;
+        let scanner = frontend.scans.scanner(&caller);
         match command {
             P::Scan => scanner.scan(arguments, &pipeline.memory).await,
             P::Keys => scanner.keys(arguments.bytes()?, &pipeline.memory).await,
             P::DbSize => scanner.count_keys().await.map(Reply::count),
             P::Watch => self.watch(arguments.rest(), pipeline).await,
             P::FlushDb | P::FlushAll => {
-                let store = caller.enter().await?;
+                let store = caller.acquire_store().await?;
                 store.flush(arguments, command == P::FlushAll).await
             }
             P::Wait => {
                 arguments.integer()?;
-                caller.enter().await?.replication_mismatch().await
+                caller.acquire_store().await?.acknowledged_replicas().await
             }
             P::Script => frontend.executor.scripts.script(&caller, arguments).await,
             P::Info => {
@@ -514,7 +546,7 @@ impl Connection {
                 Ok(self.session.reset())
             }
             P::Quit => {
-                self.is_over = true;
+                self.must_close = true;
                 Ok(Reply::ok())
             }
             P::Exec | P::Eval | P::EvalSha | P::Publish | P::Subscribe => {

@@ -10,7 +10,7 @@ use crate::redis::execution::scripts::ScriptEngine;
 use crate::redis::pubsub::channels::ChannelRegistry;
 use crate::redis::store::context::StoreContext;
 use crate::shared::backend::Backend;
-use crate::shared::notify::cluster_of;
+use crate::shared::notify::cluster_client;
 use crate::shared::resource_pool::ResourcePool;
 
 /// State shared by a frontend's connections.
@@ -21,9 +21,9 @@ pub(super) struct Frontend {
     pub(super) executor: Arc<Executor>,
     pub(super) scans: ScanCache,
     pub(super) key_counts: KeyCounts,
-    /// The memory for unfinished commands.
+    /// The memory pool for received commands that have not completed.
     pub(super) received: Arc<ResourcePool>,
-    /// The memory for replies.
+    /// The memory pool for replies.
     pub(super) replies: Arc<ResourcePool>,
     pub(super) tcp_port: u16,
     next_id: AtomicI64,
@@ -33,7 +33,10 @@ impl Frontend {
     pub(super) fn new(backend: Arc<dyn Backend>, context: StoreContext, tcp_port: u16) -> Frontend {
         let scripts = ScriptEngine::new(quorate_script::Settings::default());
         Frontend {
-            channels: Arc::new(ChannelRegistry::new(cluster_of(&backend), &context.limits)),
+            channels: Arc::new(ChannelRegistry::new(
+                cluster_client(&backend),
+                &context.limits,
+            )),
             executor: Arc::new(Executor::new(scripts)),
             scans: ScanCache::default(),
             key_counts: KeyCounts::default(),
@@ -46,7 +49,7 @@ impl Frontend {
         }
     }
 
-    /// A new id for a connection or a subscriber.
+    /// Returns a unique id for a connection or a subscriber.
     pub(super) fn new_id(&self) -> i64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }

@@ -12,44 +12,45 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
 use super::frontend::Frontend;
-use crate::redis::budget::{MemoryBudget, YieldBudget, size_of};
-use crate::shared::min_rate::bytes_in;
+use crate::redis::budget::{MemoryBudget, YieldBudget, command_bytes};
+use crate::shared::min_rate::min_bytes_per_window;
 use crate::shared::resource_pool::ClientAddress;
 
-/// The memory for received bytes that every connection has.
+/// The receive memory that is guaranteed to every connection.
 const OWN_BYTES: usize = 32 << 10;
-/// How much a client may send while it reads no replies, in bytes.
+/// The maximum number of bytes buffered from a client that is not reading its replies.
 const AHEAD_BYTES_MAX: usize = 64 << 20;
-/// The maximum size of a command in bytes. It may have many values.
+/// The maximum command size in bytes. One command may carry many values.
 const COMMAND_BYTES_MAX: usize = 64 << 20;
-/// The limits for clients that have not sent a token yet, but must.
+/// The command limits for clients that have yet to authenticate.
 const BEFORE_AUTH: quorate_redis::Limits = quorate_redis::Limits {
     arguments_max: 10,
     bytes_max: 2 << 10,
 };
-/// How long a closed connection still reads. Otherwise the system would reset it, and the client
-/// would lose the last replies.
+/// How long a closing connection keeps draining its input. Unread input would make the OS reset the
+/// connection, and the client would lose the last replies.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The received bytes, and the commands in them.
+/// Buffers a connection's input and parses it into commands.
 pub(super) struct ReceiveBuffer<R> {
     frontend: Arc<Frontend>,
     from: R,
-    /// Where the next bytes arrive.
+    /// The target of the next socket read.
     buffer: BytesMut,
-    /// The bytes that have arrived, and their memory.
+    /// Received chunks that have not been parsed yet.
     received: VecDeque<Bytes>,
     received_bytes: usize,
     reader: CommandReader,
-    /// A command that waits for the replies before it.
+    /// A command that is deferred until the earlier replies are sent.
     next: Option<Vec<Bytes>>,
     memory: MemoryBudget,
     yield_budget: YieldBudget,
-    /// Until when an unfinished command must make progress, and how much it has made.
+    /// For a partially received command: the end of the current rate window, and the bytes received
+    /// in that window.
     progress: Option<(Instant, usize)>,
     /// Memory held by dequeued commands that await a reply.
     pub(super) taken_bytes: usize,
-    /// Whether the client must send a token first. It then gets only a few kilobytes.
+    /// Whether the client has yet to authenticate, which limits its input to a few kilobytes.
     pub(super) needs_token: bool,
 }
 
@@ -71,12 +72,12 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         }
     }
 
-    /// Charges the received bytes to this credential. Returns false if it has no room for them.
+    /// Charges the buffer to this credential. Returns false if that exceeds the credential's limit.
     pub(super) fn assign(&self, credential: &Arc<str>) -> bool {
         self.memory.assign(credential)
     }
 
-    /// The limits of a command, and of all commands of a transaction together.
+    /// Returns the size limits for one command, which also apply to a whole transaction.
     pub(super) fn limits(&self) -> quorate_redis::Limits {
         if self.needs_token {
             BEFORE_AUTH
@@ -88,27 +89,27 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         }
     }
 
-    /// Takes the next command, if it has arrived. It has at least one argument.
+    /// Returns the next complete command, if any, without waiting for input. `argv` is never empty.
     ///
     /// # Errors
-    /// After [`Error::OutOfMemory`], the caller may release memory, and call again. Any other error
-    /// is the last reply of the connection.
+    /// After [`Error::OutOfMemory`], the caller may release memory and retry. Any other error must
+    /// be the connection's last reply.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Bytes>>, Error> {
         if let Some(argv) = self.next.take() {
             return Ok(Some(argv));
         }
         loop {
             if !self.reserve_memory() {
-                let why = "memory limit for pending commands reached";
-                return Err(Error::OutOfMemory(why.into()));
+                let message = "memory limit for pending commands reached";
+                return Err(Error::OutOfMemory(message.into()));
             }
-            // If the connection has ended or failed, `wait` reports that later.
+            // End of input and read errors are reported later, by `wait`.
             if self.received.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..))) {
                 return Ok(None);
             }
             let (argv, count) = self.parse()?;
             self.yield_budget
-                .spend(count + argv.as_deref().map_or(0, size_of))
+                .spend(count + argv.as_deref().map_or(0, command_bytes))
                 .await;
             if let Some(argv) = argv {
                 self.progress = None;
@@ -119,13 +120,15 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         }
     }
 
-    /// Reads from the first received bytes. Also returns how many of them it has taken.
+    /// Parses the oldest chunk. Returns the command, if complete, and the number of bytes consumed.
     fn parse(&mut self) -> Result<(Option<Vec<Bytes>>, usize), Error> {
         let limits = self.limits();
         let first = &mut self.received[0];
         let mut rest = &first[..];
-        let argv = self.reader.read(&mut rest, &limits);
-        let argv = argv.map_err(|error| Error::Invalid(error.to_string().into()))?;
+        let argv = self
+            .reader
+            .read(&mut rest, &limits)
+            .map_err(|error| Error::Invalid(error.to_string().into()))?;
         let count = first.len() - rest.len();
         first.advance(count);
         self.received_bytes -= count;
@@ -136,24 +139,25 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         Ok((argv, count))
     }
 
-    /// The next call of [`ReceiveBuffer::next`] returns this command.
+    /// Defers a command to the next call of [`ReceiveBuffer::next`].
     pub(super) fn put_back(&mut self, argv: Vec<Bytes>) {
         self.next = Some(argv);
     }
 
-    /// Counts the bytes that are in memory. Returns false if there is no room for them.
+    /// Resizes the memory reservation to cover all buffered bytes. Returns false if the pool is
+    /// exhausted.
     pub(super) fn reserve_memory(&self) -> bool {
-        let next = self.next.as_deref().map_or(0, size_of);
+        let next = self.next.as_deref().map_or(0, command_bytes);
         let bytes = self.received_bytes + self.reader.bytes() + next + self.taken_bytes;
         self.memory.resize(bytes)
     }
 
-    /// Whether the client has sent no part of a command.
+    /// Whether nothing is buffered, not even a partial command.
     pub(super) fn is_empty(&self) -> bool {
         self.next.is_none() && self.received.is_empty() && !self.reader.has_begun()
     }
 
-    /// Whether the client has sent no further command.
+    /// Whether both the buffer and the socket are empty.
     pub(super) fn is_drained(&mut self) -> bool {
         self.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..)))
     }
@@ -171,31 +175,31 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         if count > 0 {
             self.received.push_back(self.buffer.split().freeze());
             self.received_bytes += ARGUMENT_BYTES + count;
-            self.frontend.context.stats.received(count);
+            self.frontend.context.stats.count_received_bytes(count);
         }
         Ok(count)
     }
 
-    /// Waits for more bytes. Returns false if there are none any more.
+    /// Waits for more input. Returns false at the end of the stream.
     ///
     /// # Errors
-    /// If the connection has failed, or if an unfinished command arrives too slowly.
+    /// If the read fails, or if a partial command arrives below the minimum rate.
     pub(super) async fn wait(&mut self) -> io::Result<bool> {
         if self.is_empty() {
             return Ok(self.read().await? > 0);
         }
         let window = self.frontend.context.limits.rate_window;
-        let (until, so_far) = self.progress.unwrap_or((Instant::now() + window, 0));
-        let read = tokio::time::timeout_at(until, self.read()).await;
+        let (deadline, window_bytes) = self.progress.unwrap_or((Instant::now() + window, 0));
+        let read = tokio::time::timeout_at(deadline, self.read()).await;
         let count = read.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let is_fast =
-            so_far + count >= bytes_in(window, self.frontend.context.limits.bytes_per_second_min);
-        self.progress = (!is_fast).then_some((until, so_far + count));
+        let is_fast = window_bytes + count
+            >= min_bytes_per_window(window, self.frontend.context.limits.bytes_per_second_min);
+        self.progress = (!is_fast).then_some((deadline, window_bytes + count));
         Ok(count > 0)
     }
 
-    /// Waits until the client has closed the connection. Receives its commands in the meantime.
-    pub(super) async fn closed(&mut self) {
+    /// Waits until the client closes the connection, buffering its commands in the meantime.
+    pub(super) async fn wait_for_close(&mut self) {
         while self.reserve_memory() && self.received_bytes < AHEAD_BYTES_MAX {
             if !matches!(self.read().await, Ok(1..)) {
                 return;
@@ -204,21 +208,22 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
         std::future::pending().await
     }
 
-    /// Sends replies, and returns their size. Receives further commands in the meantime, because a
-    /// client may send all of them before it reads a reply.
+    /// Sends replies and returns their size in bytes. Keeps buffering input meanwhile, because a
+    /// client may write its whole pipeline before it reads any reply.
     pub(super) async fn send(
         &mut self,
-        to: &mut (impl AsyncWrite + Unpin),
-        pieces: impl Iterator<Item = Bytes>,
+        writer: &mut (impl AsyncWrite + Unpin),
+        chunks: impl Iterator<Item = Bytes>,
     ) -> io::Result<usize> {
         let sending = async {
-            let (mut yield_budget, mut count) = (YieldBudget::default(), 0);
-            for piece in pieces {
-                to.write_all(&piece).await?;
-                count += piece.len();
-                yield_budget.spend(piece.len()).await;
+            let mut yield_budget = YieldBudget::default();
+            let mut count = 0;
+            for chunk in chunks {
+                writer.write_all(&chunk).await?;
+                count += chunk.len();
+                yield_budget.spend(chunk.len()).await;
             }
-            to.flush().await.map(|()| count)
+            writer.flush().await.map(|()| count)
         };
         let mut sending = std::pin::pin!(sending);
         let mut is_open = !self.needs_token;
@@ -227,15 +232,15 @@ impl<R: AsyncRead + Unpin> ReceiveBuffer<R> {
             tokio::select! {
                 biased;
                 sent = &mut sending => return sent,
-                // A client that has closed its side may still read.
+                // A client that has half-closed the connection may still be reading.
                 count = self.read(), if is_open && has_capacity => is_open = count? > 0,
             }
         }
     }
 
-    /// Closes the connection so that the client gets everything that was sent.
-    pub(super) async fn close(mut self, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        to.shutdown().await?;
+    /// Closes the connection gracefully, so that the client receives all replies.
+    pub(super) async fn close(mut self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+        writer.shutdown().await?;
         let discard = async {
             while matches!(self.read().await, Ok(1..)) {
                 self.received.clear();

@@ -1,8 +1,8 @@
 //! The reply to `INFO`.
 //!
-//! It has the fields that `redis-cli --stat`, the Prometheus exporter for Redis, and libraries
-//! read. A field that Quorate does not measure is left out. If the format of a line needs it, its
-//! value is `nan`.
+//! The reply contains the fields that `redis-cli --stat`, the Prometheus exporter for Redis, and
+//! client libraries read. Fields that Quorate does not measure are omitted, or reported as `nan` if
+//! the line format requires them.
 
 use std::fmt::Write as _;
 use std::process;
@@ -16,29 +16,30 @@ use quorate_protocol::{Header, ListRequest, Listing, Request, Response};
 use crate::redis::stats::{Outcome, RedisStats};
 use crate::shared::access::RestrictedBackend;
 
-/// Clients use what this version of Redis has.
+/// The Redis version to report. Clients use it to decide which features are available.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
 
-/// The number of databases. Each of them is a bucket.
+/// The number of databases, each of which is a bucket.
 pub(super) const DATABASES: u16 = 16;
 
-/// Further names of sections are ignored. Redis has fewer sections.
+/// Section names beyond this number are ignored. Redis has fewer sections.
 const NAMES_MAX: usize = 32;
 
-/// One `INFO` lists at most so many keys of each database.
+/// The maximum number of keys that one `INFO` lists per database.
 const PAGE_KEYS: u32 = 5_000;
-/// The time for one page. Some clients wait for `INFO` before they send any other command.
+/// The timeout for listing one page. Some clients wait for `INFO` before they send any other
+/// command.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
-/// After a page, the frontend pauses for so many times the duration of this page. So it counts keys
-/// for at most 5 % of the time, however many clients ask.
+/// After listing a page, the frontend pauses for this multiple of the time it took. This caps key
+/// counting at 5 % of the time, regardless of the number of clients.
 const PAUSE_FACTOR: u32 = 19;
-/// A count that began longer ago is neither shown nor continued.
+/// A count that started longer ago is neither reported nor resumed.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// The reply to `INFO` with these names of sections.
+/// Builds the `INFO` reply for the requested sections.
 ///
-/// Every client gets the totals of the frontend. `Commandstats` needs the role `metrics`, and a
-/// line of `Keyspace` needs the role `read` for its bucket.
+/// The frontend's totals are visible to every client. `Commandstats` requires the `metrics` role,
+/// and each `Keyspace` line requires the `read` role for its bucket.
 pub(super) async fn info(
     stats: &RedisStats,
     key_counts: &KeyCounts,
@@ -47,57 +48,60 @@ pub(super) async fn info(
     sections: &[Bytes],
 ) -> String {
     let is_named = |name: &str| {
-        let mut names = sections.iter().take(NAMES_MAX);
-        names.any(|named| named.eq_ignore_ascii_case(name.as_bytes()))
+        sections
+            .iter()
+            .take(NAMES_MAX)
+            .any(|section| section.eq_ignore_ascii_case(name.as_bytes()))
     };
     let is_all = is_named("all") || is_named("everything");
     let is_default = is_all || sections.is_empty() || is_named("default");
-    let is_asked = |name| is_default || is_named(name);
+    let is_requested = |name| is_default || is_named(name);
     let mut text = String::new();
-    let mut add = |name: &str, lines: &str| {
+    let mut add_section = |name: &str, lines: &str| {
         let gap = if text.is_empty() { "" } else { "\r\n" };
         let _ = write!(text, "{gap}# {name}\r\n{}", lines.replace('\n', "\r\n"));
     };
-    if is_asked("server") {
-        add("Server", &server(stats, tcp_port));
+    if is_requested("server") {
+        add_section("Server", &server_section(stats, tcp_port));
     }
-    if is_asked("clients") {
-        // No command blocks, as `BLPOP` does in Redis.
+    if is_requested("clients") {
+        // Blocking commands such as `BLPOP` are not supported.
         let open = stats.connections().open();
         let lines = format!("connected_clients:{open}\nblocked_clients:0\n");
-        add("Clients", &lines);
+        add_section("Clients", &lines);
     }
-    if is_asked("memory") {
-        add("Memory", &memory());
+    if is_requested("memory") {
+        add_section("Memory", &memory_section());
     }
-    if is_asked("persistence") {
+    if is_requested("persistence") {
         let loading = u8::from(backend.ready().is_err());
         let lines =
             format!("loading:{loading}\nrdb_bgsave_in_progress:0\naof_rewrite_in_progress:0\n");
-        add("Persistence", &lines);
+        add_section("Persistence", &lines);
     }
-    if is_asked("stats") {
-        add("Stats", &totals(stats));
+    if is_requested("stats") {
+        add_section("Stats", &stats_section(stats));
     }
-    if is_asked("replication") {
-        add("Replication", "role:master\nconnected_slaves:0\n");
+    if is_requested("replication") {
+        add_section("Replication", "role:master\nconnected_slaves:0\n");
     }
     if (is_all || is_named("commandstats")) && backend.allows(&Request::Status) {
-        add("Commandstats", &commands(stats));
+        add_section("Commandstats", &commandstats_section(stats));
     }
-    if is_asked("cluster") {
-        add("Cluster", "cluster_enabled:0\n");
+    if is_requested("cluster") {
+        add_section("Cluster", "cluster_enabled:0\n");
     }
-    if is_asked("keyspace") {
-        let lines = (0..DATABASES).map(|database| keyspace(key_counts, backend, database));
+    if is_requested("keyspace") {
+        let lines = (0..DATABASES).map(|database| keyspace_line(key_counts, backend, database));
         let lines: String = join_all(lines).await.into_iter().flatten().collect();
-        add("Keyspace", &lines);
+        add_section("Keyspace", &lines);
     }
     text
 }
 
-fn server(stats: &RedisStats, tcp_port: u16) -> String {
-    let (pid, seconds) = (process::id(), stats.uptime().as_secs());
+fn server_section(stats: &RedisStats, tcp_port: u16) -> String {
+    let pid = process::id();
+    let seconds = stats.uptime().as_secs();
     format!(
         "redis_version:{REDIS_VERSION}\nredis_mode:standalone\nserver_name:quorate\n\
          quorate_version:{}\nos:{}\narch_bits:{}\nprocess_id:{pid}\n\
@@ -110,8 +114,8 @@ fn server(stats: &RedisStats, tcp_port: u16) -> String {
     )
 }
 
-/// The data is on disk, so the memory is that of the whole process.
-fn memory() -> String {
+/// Reports the resident memory of the whole process, because the data itself is on disk.
+fn memory_section() -> String {
     let used = resident_bytes().map(|bytes| {
         let mebibytes = bytes as f64 / f64::from(1 << 20);
         format!("used_memory:{bytes}\nused_memory_human:{mebibytes:.2}M\nused_memory_rss:{bytes}\n")
@@ -126,15 +130,16 @@ fn resident_bytes() -> Option<u64> {
     Some(kibibytes << 10)
 }
 
-fn totals(stats: &RedisStats) -> String {
-    let (mut all, mut errors) = (0, 0);
-    for counted in stats.commands() {
-        all += counted.count;
-        errors += counted.count * u64::from(counted.outcome != Outcome::Ok);
+fn stats_section(stats: &RedisStats) -> String {
+    let mut processed = 0;
+    let mut errors = 0;
+    for entry in stats.commands() {
+        processed += entry.count;
+        errors += entry.count * u64::from(entry.outcome != Outcome::Ok);
     }
     let fields = [
         ("total_connections_received", stats.connections().accepted()),
-        ("total_commands_processed", all),
+        ("total_commands_processed", processed),
         ("total_net_input_bytes", stats.received_bytes()),
         ("total_net_output_bytes", stats.sent_bytes()),
         ("rejected_connections", stats.connections().rejected()),
@@ -147,18 +152,20 @@ fn totals(stats: &RedisStats) -> String {
     lines.concat()
 }
 
-/// As in Redis, `calls` includes the failed commands, and not the commands that were rejected
-/// before they ran. The frontend does not measure the duration of commands.
-fn commands(stats: &RedisStats) -> String {
+/// As in Redis, `calls` includes failed commands but not those rejected before they ran. The
+/// frontend does not measure command durations.
+fn commandstats_section(stats: &RedisStats) -> String {
     let mut lines = String::new();
     for counts in stats.commands().chunk_by(|a, b| a.name == b.name) {
-        let (mut done, mut rejected, mut failed) = (0, 0, 0);
-        for counted in counts {
-            *match counted.outcome {
+        let mut done = 0;
+        let mut rejected = 0;
+        let mut failed = 0;
+        for entry in counts {
+            *match entry.outcome {
                 Outcome::Ok => &mut done,
                 Outcome::Unsupported | Outcome::Denied => &mut rejected,
                 Outcome::Invalid | Outcome::OverLimit | Outcome::Unavailable => &mut failed,
-            } += counted.count;
+            } += entry.count;
         }
         let _ = writeln!(
             lines,
@@ -171,9 +178,9 @@ fn commands(stats: &RedisStats) -> String {
     lines
 }
 
-/// Counts one more page of a database, if that is due. Returns its line, unless the database is
-/// empty or the client may not list it.
-async fn keyspace(
+/// Returns a database's `Keyspace` line, after counting one more page of keys if one is due.
+/// Returns `None` if the database is empty or the client may not list it.
+async fn keyspace_line(
     counts: &KeyCounts,
     backend: &RestrictedBackend,
     database: u16,
@@ -190,8 +197,13 @@ async fn keyspace(
         return None;
     }
     let began = Instant::now();
-    let pass = backend.ready().ok();
-    if let Some(pass) = pass.and_then(|()| counts.of(database).begin_page(began)) {
+    let is_ready = backend.ready().is_ok();
+    let pass = if is_ready {
+        counts.lock(database).begin_page(began)
+    } else {
+        None
+    };
+    if let Some(pass) = pass {
         let header = Header {
             timeout_ms: PAGE_TIME_MAX.as_millis() as u32,
             ..Header::default()
@@ -201,9 +213,9 @@ async fn keyspace(
             _ => None,
         };
         let now = Instant::now();
-        counts.of(database).end_page(pass, page, began, now);
+        counts.lock(database).end_page(pass, page, began, now);
     }
-    let keys = match counts.of(database).keys(Instant::now()) {
+    let keys = match counts.lock(database).keys(Instant::now()) {
         Some(0) => return None,
         Some(keys) => keys.to_string(),
         // Without a line, the database would look empty.
@@ -216,13 +228,13 @@ async fn keyspace(
 
 /// The number of keys in each database.
 ///
-/// No node knows this number, because replicas keep expired and deleted keys for a while. So the
-/// frontend lists the keys. Each `INFO` continues the listing by at most one page.
+/// No node knows these numbers, because replicas retain expired and deleted keys for a while. The
+/// frontend therefore counts by listing, and each `INFO` advances the listing by at most one page.
 #[derive(Debug, Default)]
 pub(super) struct KeyCounts([Mutex<KeyCount>; DATABASES as usize]);
 
 impl KeyCounts {
-    fn of(&self, database: u16) -> MutexGuard<'_, KeyCount> {
+    fn lock(&self, database: u16) -> MutexGuard<'_, KeyCount> {
         // Nothing panics under this lock.
         let count = self.0[usize::from(database)].lock();
         count.unwrap_or_else(PoisonError::into_inner)
@@ -231,7 +243,7 @@ impl KeyCounts {
 
 #[derive(Debug, Default)]
 struct KeyCount {
-    /// The last pass that has reached the end.
+    /// The last completed pass.
     complete: Option<KeyCountScan>,
     unfinished: Option<KeyCountScan>,
     /// No page is listed before this time.
@@ -243,7 +255,7 @@ struct KeyCount {
 struct KeyCountScan {
     began: Instant,
     keys: u64,
-    /// Where the next page begins.
+    /// The pagination cursor for the next page.
     after: Option<String>,
 }
 
@@ -254,12 +266,13 @@ impl KeyCountScan {
 }
 
 impl KeyCount {
-    /// Returns the pass that the caller continues, or `None` during a pause.
+    /// Returns the pass for which the caller should list a page, or `None` while counting is
+    /// paused.
     fn begin_page(&mut self, now: Instant) -> Option<KeyCountScan> {
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
-        // This keeps other clients out. It also ends if this client leaves before its page.
+        // Excludes other clients, and expires even if this client disconnects before `end_page`.
         self.paused_until = Some(now + PAGE_TIME_MAX * PAUSE_FACTOR);
         let unfinished = self.unfinished.clone().filter(|pass| pass.is_recent(now));
         Some(unfinished.unwrap_or(KeyCountScan {
@@ -269,7 +282,8 @@ impl KeyCount {
         }))
     }
 
-    /// Takes the page that was requested at `began`, or `None` if the request has failed.
+    /// Adds the page that was requested at `began` to the count. `page` is `None` if the request
+    /// failed.
     fn end_page(
         &mut self,
         mut pass: KeyCountScan,
@@ -282,10 +296,11 @@ impl KeyCount {
         pass.keys += page.keys.len() as u64;
         pass.after = page.next;
         if pass.after.is_none() {
-            (self.complete, self.unfinished) = (Some(pass), None);
+            self.complete = Some(pass);
+            self.unfinished = None;
             return;
         }
-        // The last count is wrong if a part of the database has more keys now.
+        // The last complete count is stale if the partial count already exceeds it.
         self.complete.take_if(|last| last.keys < pass.keys);
         self.unfinished = Some(pass);
     }
@@ -302,8 +317,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Lists a page of a database with so many keys, if one is due. That takes 10 ms.
-    fn send_request(count: &mut KeyCount, keys: u64, now: Instant) -> bool {
+    /// Simulates listing one page, if due, of a database with `keys` keys. A page takes 10 ms.
+    fn list_page(count: &mut KeyCount, keys: u64, now: Instant) -> bool {
         let Some(pass) = count.begin_page(now) else {
             return false;
         };
@@ -320,25 +335,28 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_keys_is_shown_only_after_a_whole_pass() {
-        let (mut count, start) = (KeyCount::default(), Instant::now());
+    fn key_count_is_reported_only_after_a_complete_pass() {
+        let mut count = KeyCount::default();
+        let start = Instant::now();
         let sizes = [7, 12_000, 12_000, 12_000, 11_000, 11_000, 11_000];
-        let shown = (0..).zip(sizes).map(|(second, keys)| {
+        let reported = (0..).zip(sizes).map(|(second, keys)| {
             let now = start + 1_000 * second * MS;
-            assert!(send_request(&mut count, keys, now));
+            assert!(list_page(&mut count, keys, now));
             count.keys(now)
         });
-        let (old, new) = (Some(12_000), Some(11_000));
+        let old = Some(12_000);
+        let new = Some(11_000);
         let expected = [Some(7), None, None, old, old, old, new];
-        assert_eq!(shown.collect::<Vec<_>>(), expected);
+        assert_eq!(reported.collect::<Vec<_>>(), expected);
         assert_eq!(count.keys(start + 2 * COUNT_AGE_MAX), None);
     }
 
     #[test]
-    fn many_clients_cause_few_pages() {
-        let (mut count, start) = (KeyCount::default(), Instant::now());
-        let pages = (0..10_000).filter(|ms| send_request(&mut count, 1 << 30, start + *ms * MS));
-        // That is 500 ms of 10 s.
+    fn frequent_info_calls_list_few_pages() {
+        let mut count = KeyCount::default();
+        let start = Instant::now();
+        let pages = (0..10_000).filter(|ms| list_page(&mut count, 1 << 30, start + *ms * MS));
+        // 50 pages take 500 ms, or 5 % of 10 s.
         assert_eq!(pages.count(), 50);
     }
 }

@@ -1,7 +1,7 @@
 //! The connections of Redis clients.
 //!
 //! `serve` accepts a connection, `inbox` parses its commands, and `dispatch` routes each of them.
-//! `session` and `multi` have the state of one connection, and `frontend` has the shared state.
+//! `session` and `multi` hold per-connection state, and `frontend` holds the shared state.
 
 mod dispatch;
 mod frontend;

@@ -3,22 +3,22 @@
 use bytes::Bytes;
 use quorate_redis::{Command, Error, ExecutionMode, FrontendCommand, Limits};
 
-use crate::redis::budget::size_of;
+use crate::redis::budget::command_bytes;
 use crate::redis::execution::pipeline::common_hash_tag;
 use crate::redis::execution::scripts::script_keys;
 
-/// The commands that wait for `EXEC`. Together, they have the limits of one command.
+/// The commands queued for `EXEC`. The size limits of a single command apply to their total.
 #[derive(Default)]
 pub(super) struct MultiQueue {
     commands: Vec<(&'static Command, Vec<Bytes>)>,
     arguments: usize,
     bytes: usize,
     has_failed: bool,
-    /// Whether it follows a `WATCH`.
+    /// Whether the transaction was preceded by `WATCH`.
     has_watch: bool,
 }
 
-/// Whether a command runs only after all commands before it.
+/// Whether all earlier commands of the pipeline must complete before this one runs.
 pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
     use FrontendCommand::{DbSize, FlushAll, FlushDb, Keys, PubSub, Scan, Wait, Watch};
     matches!(
@@ -27,14 +27,14 @@ pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
     )
 }
 
-/// Whether a command can wait until the watched keys are checked. The others run alone, or change
-/// the connection.
-fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
+/// Whether a command can be deferred until the watched keys are validated. Commands that run
+/// outside the pipeline or change the connection state cannot.
+fn is_allowed_after_watch(command: &Command, arguments: &[Bytes]) -> bool {
     use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {
         ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) | ExecutionMode::Keyless(_) => true,
         ExecutionMode::MultiKey(..) => common_hash_tag(command.keys(arguments)).is_some(),
-        // A wrong number of keys gets its own error later.
+        // An invalid key count is reported when the command runs.
         ExecutionMode::Frontend(Eval | EvalSha) => {
             script_keys(arguments).is_none_or(|k| common_hash_tag(k).is_some())
         }
@@ -50,8 +50,8 @@ impl MultiQueue {
         }
     }
 
-    /// Whether a command waits for `EXEC`. The others end the transaction.
-    pub(super) fn takes(command: &Command) -> bool {
+    /// Whether a command is queued for `EXEC`, as opposed to ending the transaction.
+    pub(super) fn should_queue(command: &Command) -> bool {
         use FrontendCommand::{Discard, Exec, Quit, Reset};
         !matches!(
             command.run,
@@ -59,15 +59,15 @@ impl MultiQueue {
         )
     }
 
-    /// The memory of the commands, in bytes.
+    /// Returns the memory used by the queued commands, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a command.
+    /// Queues a command.
     ///
     /// # Errors
-    /// If the command is rejected. Then `EXEC` fails, too.
+    /// If the command is rejected, which also makes `EXEC` fail.
     pub(super) fn add(
         &mut self,
         command: Result<&'static Command, Error>,
@@ -75,23 +75,24 @@ impl MultiQueue {
         limits: Limits,
     ) -> Result<(), Error> {
         use FrontendCommand::{Auth, Hello, Multi, Subscribe, Watch};
-        let (count, bytes) = (self.arguments + argv.len(), self.bytes + size_of(&argv));
+        let count = self.arguments + argv.len();
+        let bytes = self.bytes + command_bytes(&argv);
         let checked = command.and_then(|command| match command.run {
             ExecutionMode::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
             ExecutionMode::Frontend(Auth | Hello | Subscribe | Watch) => {
-                let why = format!(
+                let message = format!(
                     "{} is not allowed in transactions",
                     command.name.to_uppercase()
                 );
-                Err(Error::Invalid(why.into()))
+                Err(Error::Invalid(message.into()))
             }
-            _ if self.has_watch && !can_wait(command, &argv[1..]) => {
-                let why = format!(
+            _ if self.has_watch && !is_allowed_after_watch(command, &argv[1..]) => {
+                let message = format!(
                     "{} is not allowed in a transaction after WATCH; send the command before \
                      WATCH or after EXEC",
                     command.name.to_uppercase()
                 );
-                Err(Error::Unsupported(why.into()))
+                Err(Error::Unsupported(message.into()))
             }
             _ if count > limits.arguments_max || bytes > limits.bytes_max => Err(Error::TooLarge(
                 "transaction too large; use smaller transactions".into(),
@@ -101,13 +102,14 @@ impl MultiQueue {
         self.has_failed |= checked.is_err();
         let command = checked?;
         if !self.has_failed {
-            (self.arguments, self.bytes) = (count, bytes);
+            self.arguments = count;
+            self.bytes = bytes;
             self.commands.push((command, argv));
         }
         Ok(())
     }
 
-    /// The commands with their arguments. `None` if one of them was rejected.
+    /// Returns the queued commands and their arguments, or `None` if any command was rejected.
     pub(super) fn finish(self) -> Option<Vec<(&'static Command, Vec<Bytes>)>> {
         (!self.has_failed).then_some(self.commands)
     }

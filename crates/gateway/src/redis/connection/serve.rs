@@ -20,17 +20,17 @@ use crate::shared::min_rate::MinRateStream;
 use crate::shared::resource_pool::ClientAddress;
 use crate::shared::tls::ServerTls;
 
-/// How long a connection may be silent before the system checks whether the client still exists.
-/// Clients keep idle connections open, so they are not closed.
+/// The idle time before TCP keepalive probes start. Idle connections are not closed, because Redis
+/// clients keep them open on purpose.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 
-/// The reply to a connection beyond the limit.
+/// The reply to a connection that exceeds the connection limit.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
 
-/// Serves Redis clients until `shutdown` completes, and then waits for their current commands.
+/// Serves Redis clients until `shutdown` completes, then waits for the commands in flight.
 ///
-/// The other parameters are those of [`serve`](crate::serve) and [`router`](crate::router). It
-/// needs a tokio runtime with I/O and timer enabled.
+/// The other parameters are the same as for [`serve`](crate::serve) and [`router`](crate::router).
+/// Requires a tokio runtime with I/O and timers enabled.
 pub async fn serve_redis<F>(
     listener: impl Into<Listener>,
     tls: Option<Arc<ServerTls>>,
@@ -46,11 +46,13 @@ pub async fn serve_redis<F>(
     let tcp_port = listener.local_addr().map_or(0, |address| address.port());
     let context = StoreContext::new(&backend, limits, rules, stats);
     let frontend = Arc::new(Frontend::new(backend, context, tcp_port));
-    let (closes, closing) = tokio::sync::watch::channel(false);
-    let connect = |stream, client, place: Arc<OpenConnection>| {
-        let (frontend, tls, closing) = (Arc::clone(&frontend), tls.clone(), closing.clone());
-        Arc::clone(&place).serve(stream, move |stream| {
-            serve_one(frontend, stream, tls, client, place, closing)
+    let (closing_sender, closing) = tokio::sync::watch::channel(false);
+    let connect = |stream, client, slot: Arc<OpenConnection>| {
+        let frontend = Arc::clone(&frontend);
+        let tls = tls.clone();
+        let closing = closing.clone();
+        Arc::clone(&slot).serve(stream, move |stream| {
+            serve_connection(frontend, stream, tls, client, slot, closing)
         })
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
@@ -64,9 +66,9 @@ pub async fn serve_redis<F>(
     )
     .await;
     drop(closing);
-    closes.send_replace(true);
-    // Each connection has a receiver.
-    if tokio::time::timeout(DRAIN_TIME_MAX, closes.closed())
+    closing_sender.send_replace(true);
+    // Each connection holds a receiver, so `closed` completes when the last connection ends.
+    if tokio::time::timeout(DRAIN_TIME_MAX, closing_sender.closed())
         .await
         .is_err()
     {
@@ -74,12 +76,12 @@ pub async fn serve_redis<F>(
     }
 }
 
-async fn serve_one(
+async fn serve_connection(
     frontend: Arc<Frontend>,
     stream: TcpStream,
     tls: Option<Arc<ServerTls>>,
     client: ClientAddress,
-    place: Arc<OpenConnection>,
+    slot: Arc<OpenConnection>,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {
     let Ok(address) = stream.peer_addr() else {
@@ -92,7 +94,7 @@ async fn serve_one(
     }
     let limits = &frontend.context.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(frontend, client, address, place);
+    let connection = Connection::new(frontend, client, address, slot);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {

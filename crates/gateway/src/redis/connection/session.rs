@@ -14,19 +14,19 @@ use crate::redis::store::caller::ClientContext;
 use crate::shared::access::RequestCredential;
 use crate::shared::resource_pool::ClientAddress;
 
-/// The longest name of a client, and the longest token, in bytes.
+/// The maximum length of a client name or a token, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// The state of a connection.
 pub(super) struct Session {
     frontend: Arc<Frontend>,
-    /// A new token or database makes a new caller. Commands that wait keep the old one.
+    /// Replaced when the token or the database changes. Pending commands keep the previous value.
     pub(super) caller: Arc<ClientContext>,
     pub(super) version: Version,
     id: i64,
     client: ClientAddress,
     name: Bytes,
-    /// `None` before the first command about subscriptions.
+    /// `None` until the first subscribe or unsubscribe command.
     subscriptions: Option<Subscriptions>,
 }
 
@@ -43,108 +43,118 @@ impl Session {
         }
     }
 
-    /// Whether the client must send a token before anything else.
+    /// Whether the client has yet to authenticate on a frontend that requires it.
     pub(super) fn needs_token(&self) -> bool {
         self.caller.credential.is_none() && self.caller.context.rules.requires_token
     }
 
-    /// Logs that the client has sent a command before its token.
+    /// Logs that the client sent a command before authenticating.
     pub(super) fn log_missing_token(&self) {
         let actor = self.caller.backend.actor();
         actor.authentication_failed(&"missing token");
     }
 
-    /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
+    /// Checks that the client's token, if any, has not been revoked and has not expired.
     pub(super) fn check_token(&self) -> Result<(), Error> {
         match self.caller.backend.denied() {
             None | Some(AuthError::NotLoaded) => Ok(()),
-            Some(why) => Err(Error::NoAuth(
-                format!("authentication failed: {why}").into(),
+            Some(reason) => Err(Error::NoAuth(
+                format!("authentication failed: {reason}").into(),
             )),
         }
     }
 
     /// Checks that the store can serve requests.
     pub(super) fn check_ready(&self) -> Result<(), Error> {
-        let ready = self.caller.backend.ready();
-        ready.map_err(|why| Error::Loading(why.into()))
+        self.caller
+            .backend
+            .ready()
+            .map_err(|reason| Error::Loading(reason.into()))
     }
 
-    /// `PING`. It fails if other commands would, so that load balancers take the node out.
+    /// `PING`. Fails while the node is not ready, so that load balancers stop routing to it.
     pub(super) fn ping(&self, arguments: &[Bytes]) -> Result<Reply, Error> {
         self.check_ready()?;
         match arguments {
-            [] | [_] if self.only_listens() => {
+            [] | [_] if self.is_in_subscriber_mode() => {
                 let text = arguments.first().cloned().unwrap_or_default();
                 Ok(Reply::Array(vec![Reply::bulk("pong"), Reply::Bulk(text)]))
             }
             [] => Ok(Reply::Simple("PONG".to_owned())),
             [text] => Ok(Reply::Bulk(text.clone())),
-            _ => Err(Error::wrong_number("ping")),
+            _ => Err(Error::wrong_arity("ping")),
         }
     }
 
-    /// `RESET`: forgets everything about the client.
+    /// `RESET`: restores the connection's initial state.
     pub(super) fn reset(&mut self) -> Reply {
-        self.set_sender(None);
+        self.set_credential(None);
         Arc::make_mut(&mut self.caller).database = 0;
-        (self.version, self.name, self.subscriptions) = (Version::Resp2, Bytes::new(), None);
+        self.version = Version::Resp2;
+        self.name = Bytes::new();
+        self.subscriptions = None;
         Reply::Simple("RESET".to_owned())
     }
 
-    fn set_sender(&mut self, sender: Option<RequestCredential>) {
+    fn set_credential(&mut self, credential: Option<RequestCredential>) {
         let caller = Arc::make_mut(&mut self.caller);
-        caller.credential = sender.as_ref().map(|sender| Arc::clone(&sender.name));
-        caller.backend = caller.backend.with_sender(sender);
-        // The next subscription is charged to the new token.
-        self.subscriptions.take_if(|own| own.is_empty());
+        caller.credential = credential
+            .as_ref()
+            .map(|credential| Arc::clone(&credential.name));
+        caller.backend = caller.backend.with_sender(credential);
+        // Drop empty subscription state, so that the next subscription is charged to the new token.
+        self.subscriptions
+            .take_if(|subscriptions| subscriptions.is_empty());
         if let Some(subscriptions) = &self.subscriptions {
             subscriptions.authorize(&self.caller);
         }
     }
 
-    /// `SELECT`.
+    /// `SELECT`: switches to another database.
     pub(super) fn select(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
-        let number = u16::try_from(arguments.integer()?).ok();
-        let number = number.filter(|number| *number < DATABASES);
-        let number = number.ok_or(Error::invalid("DB index is out of range"))?;
+        let number = u16::try_from(arguments.integer()?)
+            .ok()
+            .filter(|number| *number < DATABASES)
+            .ok_or(Error::invalid("DB index is out of range"))?;
         Arc::make_mut(&mut self.caller).database = number;
         Ok(Reply::ok())
     }
 
-    /// `AUTH`.
+    /// `AUTH`: authenticates the connection, with a token as the password.
     pub(super) async fn auth(&mut self, arguments: &[Bytes]) -> Result<Reply, Error> {
         let (user, token) = match arguments {
             [token] => (&[][..], token),
             [user, token] => (&user[..], token),
-            _ => return Err(Error::wrong_number("auth")),
+            _ => return Err(Error::wrong_arity("auth")),
         };
         let frontend = Arc::clone(&self.frontend);
         let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
-        // For an unknown token, the node reads the credentials again, which takes time.
-        let sender = if token.starts_with(TOKEN_PREFIX) {
-            RequestCredential::of(&*frontend.backend, &token).await
+        // Check the prefix first, because an unknown token triggers a slow credential reload.
+        let credential = if token.starts_with(TOKEN_PREFIX) {
+            RequestCredential::authenticate(&*frontend.backend, &token).await
         } else {
             Err(AuthError::Unknown)
         };
-        match sender {
-            Ok(sender) => self.set_sender(Some(sender)),
-            // As in Redis without a password, the user `default` can send anything.
+        match credential {
+            Ok(credential) => self.set_credential(Some(credential)),
+            // Like Redis without `requirepass`, accept any password for the user `default`.
             Err(_) if user == b"default" && !frontend.context.rules.requires_token => {}
-            Err(why @ AuthError::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
-            Err(why) => {
-                self.caller.backend.actor().credential_denied(&why);
-                let why = format!(
-                    "authentication failed: {why}; use a token from `quorate access create` as \
+            Err(reason @ AuthError::NotLoaded) => {
+                return Err(Error::Loading(reason.to_string().into()));
+            }
+            Err(reason) => {
+                self.caller.backend.actor().credential_denied(&reason);
+                let reason = format!(
+                    "authentication failed: {reason}; use a token from `quorate access create` as \
                      the password, with any username"
                 );
-                return Err(Error::WrongPass(why.into()));
+                return Err(Error::WrongPass(reason.into()));
             }
         }
         Ok(Reply::ok())
     }
 
-    /// `HELLO`.
+    /// `HELLO`: negotiates the RESP version, and optionally authenticates and names the client.
     pub(super) async fn hello(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
         let version = match (!arguments.rest().is_empty()).then(|| arguments.integer()) {
             None => self.version,
@@ -157,15 +167,16 @@ impl Session {
                 ));
             }
         };
-        let (mut login, mut name) = (None, None);
+        let mut login = None;
+        let mut name = None;
         while let Some(option) = arguments.option() {
-            let wrong =
+            let syntax_error =
                 |_| Error::Invalid(format!("Syntax error in HELLO option '{option}'").into());
-            let mut argument = || arguments.bytes().cloned().map_err(wrong);
+            let mut argument = || arguments.bytes().cloned().map_err(syntax_error);
             match &option[..] {
                 "auth" => login = Some([argument()?, argument()?]),
                 "setname" => name = Some(argument()?),
-                _ => return Err(wrong(Error::SYNTAX)),
+                _ => return Err(syntax_error(Error::SYNTAX)),
             }
         }
         if let Some(login) = login {
@@ -173,10 +184,10 @@ impl Session {
         }
         if self.needs_token() {
             self.log_missing_token();
-            let why = "HELLO must be called with the client already authenticated, otherwise the \
-                       HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
-                       client and select the RESP protocol version at the same time";
-            return Err(Error::NoAuth(why.into()));
+            let reason = "HELLO must be called with the client already authenticated, otherwise \
+                          the HELLO <proto> AUTH <user> <pass> option can be used to authenticate \
+                          the client and select the RESP protocol version at the same time";
+            return Err(Error::NoAuth(reason.into()));
         }
         if let Some(name) = name {
             self.set_name(&name)?;
@@ -193,27 +204,26 @@ impl Session {
             ("mode", Reply::bulk("standalone")),
             ("role", Reply::bulk("master")),
             ("modules", Reply::Array(Vec::new())),
-        ];
-        let fields = fields
-            .into_iter()
-            .flat_map(|(name, value)| [Reply::bulk(name), value]);
+        ]
+        .into_iter()
+        .flat_map(|(name, value)| [Reply::bulk(name), value]);
         Ok(Reply::Map(fields.collect()))
     }
 
     fn set_name(&mut self, name: &Bytes) -> Result<Reply, Error> {
         if name.len() > TEXT_BYTES_MAX {
-            let why = format!("client name too long (limit {TEXT_BYTES_MAX} bytes)");
-            return Err(Error::TooLarge(why.into()));
+            let reason = format!("client name too long (limit {TEXT_BYTES_MAX} bytes)");
+            return Err(Error::TooLarge(reason.into()));
         }
         if !name.iter().all(u8::is_ascii_graphic) {
-            let why = "Client names cannot contain spaces, newlines or special characters.";
-            return Err(Error::invalid(why));
+            let reason = "Client names cannot contain spaces, newlines or special characters.";
+            return Err(Error::invalid(reason));
         }
         self.name = name.clone();
         Ok(Reply::ok())
     }
 
-    /// `CLIENT`.
+    /// `CLIENT` and its subcommands.
     pub(super) fn client(
         &mut self,
         mut arguments: Arguments<'_>,
@@ -225,16 +235,17 @@ impl Session {
             ("getname", []) if self.name.is_empty() => Ok(Reply::Nil),
             ("getname", []) => Ok(Reply::Bulk(self.name.clone())),
             ("setname", [name]) => self.set_name(name),
-            // These only describe the client, or save memory.
+            // Accepted and ignored: these only describe the client or tune memory eviction.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
-            // Clients probe for this when they connect. Redis has the same error, so it does not
-            // count as a rejection.
+            // Clients probe for this when they connect. Redis returns the same error, so it is not
+            // counted as a rejection.
             ("maint_notifications", _) => Err(Error::invalid(
                 "unknown subcommand 'maint_notifications' of CLIENT",
             )),
             ("info" | "list", []) => {
                 let name = String::from_utf8_lossy(&self.name);
-                let (id, database) = (self.id, self.caller.database);
+                let id = self.id;
+                let database = self.caller.database;
                 Ok(Reply::bulk(format!(
                     "id={id} addr={address} name={name} db={database}\n"
                 )))
@@ -254,20 +265,23 @@ impl Session {
         }
     }
 
-    /// Whether the client has subscriptions, and could not tell other replies from messages.
-    pub(super) fn only_listens(&self) -> bool {
+    /// Whether the connection is in RESP2 subscriber mode, in which the client cannot distinguish
+    /// ordinary replies from messages.
+    pub(super) fn is_in_subscriber_mode(&self) -> bool {
         self.version == Version::Resp2 && self.subscriptions.as_ref().is_some_and(|s| !s.is_empty())
     }
 
-    /// `SUBSCRIBE`, `UNSUBSCRIBE`, and their forms for patterns.
+    /// `SUBSCRIBE`, `UNSUBSCRIBE`, and their pattern variants.
     pub(super) async fn subscribe(
         &mut self,
         command: &'static str,
         names: &[Bytes],
     ) -> Result<(), Error> {
-        let (frontend, caller) = (&self.frontend, &self.caller);
-        let new = || Subscriptions::new(&frontend.channels, caller, self.client, frontend.new_id());
-        let subscriptions = self.subscriptions.get_or_insert_with(new);
+        let frontend = &self.frontend;
+        let caller = &self.caller;
+        let subscriptions = self.subscriptions.get_or_insert_with(|| {
+            Subscriptions::new(&frontend.channels, caller, self.client, frontend.new_id())
+        });
         if command.ends_with("unsubscribe") {
             subscriptions.remove(command, names).await;
         } else {

@@ -1,5 +1,5 @@
 //! Multi-key commands across hash tags, which Redis Cluster rejects with `CROSSSLOT`. They are not
-//! atomic: each key is read and written alone.
+//! atomic: each key is read and written separately.
 
 use std::sync::Arc;
 
@@ -8,21 +8,21 @@ use quorate_redis::{Budget, Command, Error, ExecutionMode, KeyScope, Reply, Valu
 use tokio::time::Instant;
 
 use super::read_set::{AbortError, CommitOutcome, ReadSet, USE_ONE_HASH_TAG};
-use super::watch::notice_changes;
+use super::watch::detect_changes;
 use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::commands::KeyOperation;
 
-/// Checks that a command may have keys of several hash tags.
+/// Checks that a command supports keys with different hash tags.
 pub(super) fn check(command: &Command) -> Result<(), Error> {
     if let ExecutionMode::MultiKey(_, KeyScope::AnyHashTags) = command.run {
         return Ok(());
     }
     let name = command.name.to_uppercase();
-    let why =
+    let message =
         format!("{name} keys must share one hash tag: no changes were applied; {USE_ONE_HASH_TAG}");
-    Err(Error::Unsupported(why.into()))
+    Err(Error::Unsupported(message.into()))
 }
 
 /// Runs a command that has passed [`check`].
@@ -32,7 +32,7 @@ pub(super) async fn run(
     arguments: &[Bytes],
     memory: &MemoryBudget,
 ) -> Result<Reply, Error> {
-    // No other command of several hash tags writes.
+    // `RENAME` is the only write command that may span hash tags.
     if command.writes() {
         return rename(caller, command, arguments, memory).await;
     }
@@ -44,62 +44,66 @@ pub(super) async fn run(
     };
     let (reply, _) = combining.await.map_err(|AbortError(error)| error)?;
     if let Some(watch) = &caller.watch {
-        notice_changes(watch, &read_set);
+        detect_changes(watch, &read_set);
     }
     Ok(reply)
 }
 
-/// `RENAME`. The target is stored first, and the source is deleted only if it has not changed
-/// since. So no change of the source is lost. Other clients of the source wait meanwhile.
+/// `RENAME` across hash tags. Writes the destination first, then deletes the source only if it is
+/// unchanged, so that no update to the source is lost. Other clients of the source wait meanwhile.
 async fn rename(
     caller: &Arc<ClientContext>,
     command: &'static Command,
     keys: &[Bytes],
     memory: &MemoryBudget,
 ) -> Result<Reply, Error> {
-    let (until, mut is_copied) = (Instant::now() + TIMEOUT / 2, false);
+    let deadline = Instant::now() + TIMEOUT / 2;
+    let mut is_copied = false;
     let error = loop {
         let mut source = ReadSet::new(caller, memory, None, true);
         let moving = async {
             source.use_keys(&[&keys[0]]).await?;
-            let drafts = [
-                &source.snapshot(&keys[0])?.draft,
+            let buffers = [
+                &source.snapshot(&keys[0])?.buffer,
                 &ValueBuffer::new(None, None, 0),
             ];
-            let (reply, writes) = command.run_together(&drafts, keys, &mut Budget::new(0));
-            first_error(&[reply])?;
-            let (deletes, copy): (Vec<_>, _) = writes.into_iter().partition(|(at, _)| *at == 0);
-            let part = |(_, command)| KeyOperation::alone(&keys[1], command);
-            let copy: Vec<KeyOperation> = copy.into_iter().map(part).collect();
-            let store = caller.enter().await.map_err(AbortError)?;
-            first_error(&store.run(&copy, memory).await)?;
+            let (reply, writes) = command.run_together(&buffers, keys, &mut Budget::new(0));
+            abort_on_error(&[reply])?;
+            let (deletes, copy): (Vec<_>, _) =
+                writes.into_iter().partition(|(index, _)| *index == 0);
+            let copy: Vec<KeyOperation> = copy
+                .into_iter()
+                .map(|(_, command)| KeyOperation::single(&keys[1], command))
+                .collect();
+            let store = caller.acquire_store().await.map_err(AbortError)?;
+            abort_on_error(&store.run(&copy, memory).await)?;
             is_copied = true;
             for (_, delete) in deletes {
                 source.run(&keys[0], delete).await?;
             }
             Ok(())
         };
-        // The commit ends the reservation, also after an error.
+        // Commit even after an error, because that releases the reservation.
         match (moving.await, source.commit().await) {
             (Err(AbortError(error)), _) | (_, Err(error) | Ok(CommitOutcome::TooLarge(error))) => {
                 break error;
             }
             (_, Ok(CommitOutcome::Done)) => return Ok(Reply::ok()),
-            _ if Instant::now() < until => {}
+            _ if Instant::now() < deadline => {}
             _ => break Error::Unavailable("too many concurrent updates to the key".into()),
         }
     };
-    let why = format!(
+    let message = format!(
         "rename incomplete: destination written, but the source key may still exist: {error}"
     );
     if is_copied {
-        Err(Error::Unconfirmed(why.into()))
+        Err(Error::Unconfirmed(message.into()))
     } else {
         Err(error)
     }
 }
 
-fn first_error(replies: &[Reply]) -> Result<(), AbortError> {
+fn abort_on_error(replies: &[Reply]) -> Result<(), AbortError> {
     let error = replies.iter().find_map(Reply::error);
     error.map_or(Ok(()), |error| Err(AbortError(error.clone())))
 }

@@ -1,10 +1,10 @@
 //! Runs optimistic transactions in batches (group commit).
 //!
-//! The transactions of one credential that wait for the same hash tag run in *batches*. A batch
-//! reads each key once, after all of its transactions have arrived. They run one after the other on
-//! one read set. Then one write stores what all of them have changed, on condition that the keys
-//! are unchanged. Only then do they get their replies. If a key has changed, the next batch runs
-//! them again, and takes a reservation at the first replica, so that other clients wait.
+//! Transactions of one credential that are queued for the same hash tag form a *batch*. The batch
+//! reads each key once, after all its transactions have arrived, and runs them sequentially on one
+//! read set. A single write then stores their changes, on condition that the keys are unchanged,
+//! and only then are replies sent. After a conflict, the next batch retries the transactions while
+//! holding a reservation at the first replica, which makes other clients wait.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -23,10 +23,10 @@ use super::transaction::{OptimisticTransaction, SLICE_MAX, TransactionError, Tra
 use super::watch::check_versions;
 use crate::shared::run_queue;
 
-/// A batch takes at most so many transactions.
+/// The maximum number of transactions per batch.
 const TRANSACTIONS_MAX: usize = 1_000;
 
-/// The pause before a batch is repeated.
+/// The delay before retrying a batch that conflicted despite its reservation.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The outcome of a transaction.
@@ -37,11 +37,11 @@ struct QueuedTransaction {
     reply_to: oneshot::Sender<TransactionResult>,
 }
 
-/// The owner of a queue of transactions, and their hash tag.
+/// Identifies a transaction queue by owner and hash tag.
 type QueueId = (Owner, Bytes);
 
-/// The transactions that wait for the next batch of each hash tag. A hash tag is here as long as
-/// its task runs.
+/// The transactions queued for the next batch, per hash tag. An entry exists as long as the task
+/// for its hash tag is running.
 #[derive(Default)]
 struct TransactionQueues(Mutex<HashMap<QueueId, VecDeque<QueuedTransaction>>>);
 
@@ -51,8 +51,8 @@ impl TransactionQueues {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Moves the transactions that have arrived for a hash tag behind the transactions that are
-    /// left from the last batch. Returns false and forgets the hash tag if there are none at all.
+    /// Appends newly queued transactions to those left over from the previous batch. If there are
+    /// none at all, removes the queue and returns false.
     fn refill(&self, id: &QueueId, transactions: &mut VecDeque<QueuedTransaction>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
@@ -80,52 +80,56 @@ impl Executor {
         }
     }
 
-    /// Runs the transactions of one caller on one hash tag in order. Without a hash tag, there is
-    /// one transaction, and its first key decides the hash tag.
+    /// Runs one caller's transactions on a hash tag, in order. If `hash_tag` is `None`, there is a
+    /// single transaction, whose first key determines the hash tag.
     pub(super) async fn run(
         self: &Arc<Self>,
         hash_tag: Option<Bytes>,
         transactions: Vec<OptimisticTransaction>,
     ) -> Vec<TransactionResult> {
         let caller = Arc::clone(&transactions[0].caller);
-        let waiting = transactions.into_iter().map(|transaction| {
-            let (reply_to, ended) = oneshot::channel();
-            let waiting = QueuedTransaction {
+        let queued = transactions.into_iter().map(|transaction| {
+            let (reply_to, receiver) = oneshot::channel();
+            let queued = QueuedTransaction {
                 transaction,
                 reply_to,
             };
-            (waiting, ended)
+            (queued, receiver)
         });
-        let (mut transactions, responses): (VecDeque<_>, Vec<_>) = waiting.unzip();
+        let (mut transactions, receivers): (VecDeque<_>, Vec<_>) = queued.unzip();
         if let Some(hash_tag) = hash_tag {
             let mut queues = self.queues.lock();
             match queues.entry((owner_of(&caller), hash_tag)) {
                 Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
-                Entry::Vacant(place) => {
-                    let serve = Arc::clone(self).serve_hash_tag(place.key().clone());
+                Entry::Vacant(entry) => {
+                    let serve = Arc::clone(self).serve_hash_tag(entry.key().clone());
                     tokio::spawn(run_queue::inherit(serve));
-                    place.insert(transactions);
+                    entry.insert(transactions);
                 }
             }
         } else {
             let mut batcher = Batcher::new(None, transactions);
             while !batcher.transactions.is_empty() {
-                batcher.next(&self.scripts.pool).await;
+                batcher.run_batch(&self.scripts.pool).await;
             }
         }
-        let mut all = Vec::with_capacity(responses.len());
-        for ended in responses {
-            let why = "outcome unknown: server is shutting down";
-            all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
+        let mut results = Vec::with_capacity(receivers.len());
+        for receiver in receivers {
+            let message = "outcome unknown: server is shutting down";
+            results.push(
+                receiver
+                    .await
+                    .unwrap_or(Err(Error::Unconfirmed(message.into()))),
+            );
         }
-        all
+        results
     }
 
-    /// Runs batches on a hash tag until no transaction waits for it.
+    /// Runs batches for a hash tag until its queue is empty.
     async fn serve_hash_tag(self: Arc<Self>, id: QueueId) {
         let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
         while self.queues.refill(&id, &mut batcher.transactions) {
-            batcher.next(&self.scripts.pool).await;
+            batcher.run_batch(&self.scripts.pool).await;
         }
     }
 }
@@ -135,7 +139,7 @@ struct Batcher {
     hash_tag: Option<Bytes>,
     transactions: VecDeque<QueuedTransaction>,
     takes_reservation: bool,
-    /// The next batch runs at most so many transactions.
+    /// The maximum number of transactions in the next batch.
     transactions_max: usize,
 }
 
@@ -149,13 +153,15 @@ impl Batcher {
         }
     }
 
-    /// Runs one batch, and responds to the transactions that have ended.
-    async fn next(&mut self, pool: &Pool) {
-        let (now, transactions) = (Instant::now(), self.transactions.iter());
-        let late = transactions
-            .take_while(|one| one.transaction.deadline <= now)
+    /// Runs one batch, and responds to the transactions that completed.
+    async fn run_batch(&mut self, pool: &Pool) {
+        let now = Instant::now();
+        let expired = self
+            .transactions
+            .iter()
+            .take_while(|queued| queued.transaction.deadline <= now)
             .count();
-        self.respond(vec![Err(deadline_exceeded()); late]);
+        self.respond(vec![Err(deadline_exceeded()); expired]);
         let Some(QueuedTransaction {
             transaction: first, ..
         }) = self.transactions.front()
@@ -163,27 +169,33 @@ impl Batcher {
             return;
         };
         let caller = Arc::clone(&first.caller);
-        // Other clients may wait for the reservation of this batch.
-        let _begun = caller.backend.begin();
+        // Counts as in flight for scheduling, because other clients may be waiting for this batch's
+        // reservation.
+        let _in_flight = caller.backend.begin();
         let mut read_set = ReadSet::new(
             &caller,
             &first.memory,
             self.hash_tag.clone(),
             self.takes_reservation,
         );
-        let ended = self.run_transactions(&mut read_set, pool).await;
-        let (count, reads, has_writes) = (ended.len(), read_set.reads(), read_set.has_writes());
+        let results = self.run_transactions(&mut read_set, pool).await;
+        let count = results.len();
+        let reads = read_set.read_count();
+        let has_writes = read_set.has_writes();
         let commit = read_set.commit().await;
         if !matches!(commit, Ok(CommitOutcome::Done)) {
-            for (one, ended) in self.transactions.iter().zip(&ended) {
-                let replies = ended.as_ref().ok().and_then(Option::as_ref);
-                one.transaction.release(replies.map_or(&[], Vec::as_slice));
-                // The next batch would not see in its read set that a value came and went.
-                if let Some(watch) = &one.transaction.watch
+            for (queued, result) in self.transactions.iter().zip(&results) {
+                let replies = result.as_ref().ok().and_then(Option::as_ref);
+                queued
+                    .transaction
+                    .release(replies.map_or(&[], Vec::as_slice));
+                // The retry's read set would not reveal a key that was created and deleted in
+                // between.
+                if let Some(watch) = &queued.transaction.watch
                     && replies.is_some()
                     && matches!(commit, Ok(CommitOutcome::KeyChanged))
                 {
-                    check_versions(watch, &caller, &one.transaction.memory).await;
+                    check_versions(watch, &caller, &queued.transaction.memory).await;
                 }
             }
         }
@@ -191,7 +203,7 @@ impl Batcher {
             Ok(CommitOutcome::Done) => {
                 self.takes_reservation &= has_writes;
                 self.transactions_max = TRANSACTIONS_MAX.min(2 * self.transactions_max);
-                self.respond(ended);
+                self.respond(results);
             }
             Ok(CommitOutcome::KeyChanged) if self.takes_reservation => {
                 tokio::time::sleep(RETRY_DELAY).await
@@ -202,13 +214,14 @@ impl Batcher {
                 self.respond(vec![Err(error); count])
             }
         }
-        // Each key counts for the rate of the credential. Each transaction has paid for one.
+        // Each key read counts against the credential's rate limit. Each transaction has already
+        // been charged for one.
         for _ in count..reads {
             caller.wait_for_quota().await;
         }
     }
 
-    /// Runs the first transactions, at least one.
+    /// Runs transactions from the front of the queue, at least one.
     async fn run_transactions(
         &self,
         read_set: &mut ReadSet<'_>,
@@ -218,48 +231,51 @@ impl Batcher {
             .transactions
             .iter()
             .take(self.transactions_max)
-            .map(|one| &one.transaction);
-        let (mut ended, mut runner) = (Vec::new(), None);
-        let until = Instant::now() + SLICE_MAX;
-        for (at, transaction) in transactions.clone().enumerate() {
-            let mut named = transaction.keys().take(AHEAD_MAX);
-            if self.hash_tag.is_some() && named.any(|key| !read_set.has_read(key)) {
-                let next = transactions
+            .map(|queued| &queued.transaction);
+        let mut results = Vec::new();
+        let mut runner = None;
+        let slice_end = Instant::now() + SLICE_MAX;
+        for (index, transaction) in transactions.clone().enumerate() {
+            let mut keys = transaction.keys().take(AHEAD_MAX);
+            if self.hash_tag.is_some() && keys.any(|key| !read_set.has_read(key)) {
+                let upcoming_keys: Vec<_> = transactions
                     .clone()
-                    .skip(at)
+                    .skip(index)
                     .flat_map(OptimisticTransaction::keys)
-                    .take(TRANSACTIONS_MAX);
-                read_set.read_ahead(&Vec::from_iter(next)).await;
+                    .take(TRANSACTIONS_MAX)
+                    .collect();
+                read_set.read_ahead(&upcoming_keys).await;
             }
-            let writes_before = read_set.writes();
+            let writes_before = read_set.write_count();
             let error = match transaction.run(read_set, pool, &mut runner).await {
                 Ok(replies) => {
-                    ended.push(Ok(replies));
-                    if Instant::now() > until {
+                    results.push(Ok(replies));
+                    if Instant::now() > slice_end {
                         break;
                     }
                     continue;
                 }
-                // The transactions before it may have left no room. It runs again, first.
-                Err(TransactionError::Aborted(_)) if !ended.is_empty() => None,
+                // Earlier transactions may have used up the limits, so retry this one at the start
+                // of the next batch.
+                Err(TransactionError::Aborted(_)) if !results.is_empty() => None,
                 Err(TransactionError::Aborted(error) | TransactionError::Failed(error)) => {
                     Some(error)
                 }
             };
-            // The transaction fails alone. But the read set has its changes, so the batch ends
-            // here.
-            ended.extend(error.map(Err));
+            // Only this transaction fails, but the batch must end because the snapshots contain its
+            // changes.
+            results.extend(error.map(Err));
             read_set.discard_writes_after(writes_before);
             break;
         }
-        ended
+        results
     }
 
-    /// Responds to the first transactions.
-    fn respond(&mut self, ended: Vec<TransactionResult>) {
-        for (one, ended) in self.transactions.drain(..ended.len()).zip(ended) {
-            // The pipeline waits for it, unless the process ends.
-            let _ = one.reply_to.send(ended);
+    /// Dequeues one transaction per result, and sends it that result.
+    fn respond(&mut self, results: Vec<TransactionResult>) {
+        for (queued, result) in self.transactions.drain(..results.len()).zip(results) {
+            // The pipeline only drops the receiver when the process is exiting.
+            let _ = queued.reply_to.send(result);
         }
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! `pipeline` groups commands by hash tag, and sends plain commands to the store. A script becomes
 //! an optimistic `transaction` on a `read_set`, and `batch` commits several of these together.
-//! `across_hash_tags` and `scan` have the commands that need more than one hash tag.
+//! `across_hash_tags` and `scan` implement the commands that span several hash tags.
 //!
 //! | type | meaning |
 //! |---|---|
 //! | `TransactionStep` | What one command does to one key, or to the keys of a hash tag. It has one reply. |
 //! | `Task` | A step, with the position of its reply in the pipeline. |
 //! | `TaskGroup` | The steps of one command or `MULTI` on one hash tag. They commit atomically. |
-//! | `KeyOperation` | A step of a unit without conditions, which the first replica runs. |
+//! | `KeyOperation` | An unconditional single-key step, which is sent to the first replica to run. |
 
 mod across_hash_tags;
 pub(super) mod batch;

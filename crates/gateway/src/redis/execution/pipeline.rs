@@ -1,9 +1,9 @@
 //! Pipelining: runs the commands that a client has sent together, and keeps their replies in order.
 //!
-//! Commands and scripts on different hash tags run at the same time. Those on one hash tag run in
-//! order. What one command or one `MULTI` does to a hash tag is a *unit*, and is stored as a
-//! whole. A unit with only plain commands goes to `commands`, and any other one becomes an
-//! optimistic transaction.
+//! Commands and scripts on different hash tags run concurrently, and those on the same hash tag run
+//! in order. The part of one command or `MULTI` that applies to one hash tag is a *unit*, which is
+//! stored atomically. A unit of only plain commands goes to `store::commands`; any other unit
+//! becomes an optimistic transaction.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,21 +29,22 @@ use crate::redis::store::encoding::check_key;
 use crate::redis::store::watched::Watch;
 use crate::shared::resource_pool::ResourcePermit;
 
-/// A pipeline takes no further command if it has so many, or if they have so many bytes.
+/// A pipeline is full when it reaches this many commands, or `BYTES_MAX`.
 const COMMANDS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
-/// The same for a client that must send a token first.
+/// The command limit for a client that has yet to authenticate.
 const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
-/// So many tasks are collected before they run. Only a command with more keys may be divided.
+/// Pending tasks run once there are this many. Only a command with more keys than this may be
+/// split.
 const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
-/// The memory for replies that every pipeline has.
+/// The reply memory that is guaranteed to every pipeline.
 const OWN_BYTES: usize = 64 << 10;
-/// The memory of a command on a key with a small reply, and that of an optimistic transaction that
-/// waits.
+/// The memory charged for a single-key command with a small reply.
 const COMMAND_BYTES: usize = 256;
+/// The memory charged for a queued optimistic transaction.
 const SCRIPT_BYTES: usize = 4 << 10;
 
-/// Commands whose replies the client awaits in this order.
+/// A sequence of commands whose replies the client expects in order.
 pub(crate) struct Pipeline {
     executor: Arc<Executor>,
     slots: Vec<ReplySlot>,
@@ -53,7 +54,7 @@ pub(crate) struct Pipeline {
     multi: Option<PendingTransaction>,
     /// The size of the commands, in bytes.
     pub(crate) bytes: usize,
-    /// Whether the replies are sent before the next command.
+    /// Whether the replies must be sent before another command is accepted.
     pub(crate) is_full: bool,
     /// The memory for the replies.
     pub(crate) memory: MemoryBudget,
@@ -67,18 +68,18 @@ struct PendingTransaction {
 }
 
 enum ReplySlot {
-    /// The reply, with the name under which its command is counted, if it is.
+    /// A finished reply, with the command name to count it under in the statistics, if any.
     Ready(Option<&'static str>, Reply),
-    /// The replies that have arrived, one for each key of the command.
+    /// The replies for the individual keys of a command.
     OnKeys(&'static Command, Vec<Reply>),
-    /// A channel and a message. It is published after all commands on keys have run.
+    /// The channel and payload of a `PUBLISH`, which runs after all key commands.
     Message(Arc<ClientContext>, [Bytes; 2]),
-    /// The last replies, as a list.
+    /// The reply to `EXEC`, which collects this many preceding replies into an array.
     Last(usize),
 }
 
 impl ReplySlot {
-    /// Whether Quorate has not done what a correct command asked for.
+    /// Whether a valid command was rejected, as opposed to failing through a client error.
     fn is_rejected(&self) -> bool {
         let is_rejected =
             |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_rejection());
@@ -87,48 +88,49 @@ impl ReplySlot {
     }
 }
 
-/// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
+/// The pending tasks of one caller. Tasks after `AUTH` or `SELECT` have a new caller, so they never
+/// run together with earlier ones.
 struct PendingTasks {
     caller: Arc<ClientContext>,
-    /// The hash tags in the order of their first tasks.
+    /// The tasks per hash tag, in order of first use.
     hash_tags: Vec<(Bytes, Vec<Task>)>,
     /// The index of each hash tag in `hash_tags`.
     index: HashMap<Bytes, usize>,
     tasks: usize,
 }
 
-/// A step, and where it belongs.
+/// A step, with the position of its reply.
 struct Task {
     position: ReplyPosition,
-    /// The first slot of its command, or of its `MULTI`.
+    /// Identifies the unit: the first reply slot of the command or its `MULTI`.
     unit: usize,
     step: TransactionStep,
 }
 
-/// The neighbouring tasks of a hash tag that belong to one command or `MULTI`.
+/// Consecutive tasks on a hash tag that belong to one command or `MULTI`.
 struct TaskGroup {
-    /// How many they are.
+    /// The number of tasks.
     tasks: usize,
-    /// Whether they run on a read set, and not in the store.
+    /// Whether the tasks run on a read set in the frontend, rather than at the replica.
     is_optimistic: bool,
 }
 
-/// Where a reply belongs: its slot, and its index among the keys of the command.
+/// The index of a reply's slot, and the index of its key within the command.
 type ReplyPosition = (usize, usize);
 
-/// The memory of a command that waits, in bytes.
-fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
+/// Returns the bytes to reserve for a pending command.
+fn pending_command_bytes(command: &'static Command, arguments: &[Bytes]) -> usize {
     match command.run {
         // If the command is rejected, each of its keys may become a task.
         ExecutionMode::MultiKey(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
         ExecutionMode::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
             SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
         }
-        _ => command.on_keys(arguments).len() * COMMAND_BYTES,
+        _ => command.split_by_key(arguments).len() * COMMAND_BYTES,
     }
 }
 
-/// The hash tag of these keys. `None` if they have several, or if there are no keys.
+/// Returns the hash tag that all keys share, or `None` if they differ or there are no keys.
 pub(crate) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
     let mut keys = keys.into_iter();
     let first = keys.next()?;
@@ -157,23 +159,24 @@ impl Pipeline {
     }
 
     pub(crate) fn has_capacity(&self, needs_token: bool) -> bool {
-        let is_enough = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
-        !self.is_full && !self.is_large() && !is_enough
+        let is_at_auth_limit = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
+        !self.is_full && !self.is_large() && !is_at_auth_limit
     }
 
-    /// Whether the client has probably sent further commands, for which this pipeline has no room.
+    /// Whether the pipeline has reached its size limit, which suggests that the client has sent
+    /// more commands.
     pub(crate) fn is_large(&self) -> bool {
         self.slots.len() >= COMMANDS_MAX || self.bytes >= BYTES_MAX
     }
 
-    /// Adds a reply that is known already. `name` is the name under which its command is counted.
+    /// Appends a finished reply. `name` is the command name to count it under in the statistics.
     pub(crate) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
         let bytes = reply.size();
         let reply = if bytes <= SMALL_REPLY_BYTES {
             reply
         } else {
             match (self.memory.take(bytes), reply) {
-                // An error is short, and may say that something was changed.
+                // Always keep errors: they are short, and may report that data was changed.
                 (Ok(()), reply) | (_, reply @ Reply::Error(_)) => reply,
                 (Err(error), _) => Reply::Error(error),
             }
@@ -182,34 +185,34 @@ impl Pipeline {
         self.yield_budget.spend(bytes).await;
     }
 
-    /// Counts the work for so many bytes. See [`YieldBudget::spend`].
+    /// Accounts for processed bytes. See [`YieldBudget::spend`].
     pub(crate) async fn spend(&mut self, bytes: usize) {
         self.yield_budget.spend(bytes).await;
     }
 
-    /// These commands follow, as a `MULTI`.
+    /// Opens a `MULTI` and reserves memory for its commands, which the caller adds next.
     ///
     /// # Errors
-    /// If there is no room for all of them.
+    /// If there is not enough memory for all of the commands.
     pub(crate) async fn begin_multi(
         &mut self,
         commands: &[(&'static Command, Vec<Bytes>)],
         watch: Option<Arc<Watch>>,
     ) -> Result<(), Error> {
-        if watch.is_some() || self.tasks() >= TASKS_MAX {
+        if watch.is_some() || self.pending_task_count() >= TASKS_MAX {
             self.run().await;
         }
         let bytes = commands
             .iter()
-            .map(|(command, argv)| bytes_of(command, &argv[1..]));
+            .map(|(command, argv)| pending_command_bytes(command, &argv[1..]));
         self.memory.take(bytes.sum())?;
         let first_slot = self.slots.len();
         self.multi = Some(PendingTransaction { first_slot, watch });
         Ok(())
     }
 
-    /// The replies to the commands of the `MULTI` become a list. With a watch, its hash tag is
-    /// written now. If that fails, the other hash tags are not written at all.
+    /// Closes the `MULTI`, whose replies become one array. With a watch, the watched hash tag is
+    /// committed first; if that fails, no other hash tag is written.
     pub(crate) async fn end_multi(&mut self, caller: &Arc<ClientContext>) {
         let Some(PendingTransaction { first_slot, watch }) = self.multi.take() else {
             return;
@@ -223,14 +226,16 @@ impl Pipeline {
         }
         let is_message = |slot: &ReplySlot| matches!(slot, ReplySlot::Message(..));
         if self.slots[first_slot..].iter().any(is_message) {
-            // A message may announce the writes of its `MULTI`.
+            // A message may announce the transaction's writes, so publish it only if none was
+            // rejected.
             Box::pin(self.run()).await;
             let slots = &mut self.slots[first_slot..];
             if slots.iter().any(ReplySlot::is_rejected) {
-                let why = "message not published: transaction failed";
-                let error = || Reply::Error(Error::Unavailable(why.into()));
-                let messages = slots.iter_mut().filter(|slot| is_message(slot));
-                messages.for_each(|slot| *slot = ReplySlot::Ready(Some("publish"), error()));
+                let reason = "message not published: transaction failed";
+                for slot in slots.iter_mut().filter(|slot| is_message(slot)) {
+                    let error = Reply::Error(Error::Unavailable(reason.into()));
+                    *slot = ReplySlot::Ready(Some("publish"), error);
+                }
             }
         }
         self.slots
@@ -244,17 +249,23 @@ impl Pipeline {
             .push(ReplySlot::Message(Arc::clone(caller), arguments));
     }
 
-    /// Runs the tasks of the watched hash tag. Fails with the reply for `EXEC`.
+    /// Runs the tasks on the watched hash tag. The error is the reply to `EXEC`.
     async fn run_watched(
         &mut self,
         caller: &Arc<ClientContext>,
         watch: Arc<Watch>,
     ) -> Result<(), Reply> {
-        let waiting = self.waiting.as_mut();
-        let waiting = waiting.filter(|all| all.caller.database == watch.database);
-        let tasks =
-            waiting.and_then(|all| Some(&mut all.hash_tags[*all.index.get(&watch.hash_tag)?].1));
-        let tasks = tasks.map(std::mem::take).unwrap_or_default().into_iter();
+        let waiting = self
+            .waiting
+            .as_mut()
+            .filter(|pending| pending.caller.database == watch.database);
+        let tasks = waiting
+            .and_then(|pending| {
+                Some(&mut pending.hash_tags[*pending.index.get(&watch.hash_tag)?].1)
+            })
+            .map(std::mem::take)
+            .unwrap_or_default()
+            .into_iter();
         let (positions, steps): (Vec<_>, _) = tasks.map(|task| (task.position, task.step)).unzip();
         let mut caller = Arc::clone(caller);
         Arc::make_mut(&mut caller).database = watch.database;
@@ -262,38 +273,39 @@ impl Pipeline {
             watch: Some(Arc::clone(&watch)),
             ..OptimisticTransaction::new(&caller, &self.memory, steps)
         };
-        let ended = self
+        let result = self
             .executor
             .run(Some(watch.hash_tag.clone()), vec![transaction])
             .await
             .remove(0);
-        let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
-        keep(
+        let replies = result.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
+        fill_slots(
             &mut self.slots,
             positions.into_iter().zip(replies).collect(),
         );
         Ok(())
     }
 
-    /// Adds a command that runs on each of its keys. Each key counts as a request for the caller's
-    /// rate.
+    /// Adds a command that runs separately on each of its keys. Each key counts as one request
+    /// against the caller's rate limit.
     pub(crate) async fn add(
         &mut self,
         caller: &Arc<ClientContext>,
         command: &'static Command,
         arguments: &[Bytes],
     ) {
-        let parts = command.on_keys(arguments);
+        let parts = command.split_by_key(arguments);
         let Some(slot) = self.add_slot(caller, command, arguments).await else {
             return;
         };
-        // The keys before a pause do not wait, unless they must be stored with the later ones.
-        let may_divide = self.multi.is_none()
+        // When rate limited, run the earlier keys first, unless they must be stored atomically with
+        // the later ones.
+        let may_split = self.multi.is_none()
             && parts.len() > 1
             && common_hash_tag(command.keys(arguments)).is_none();
-        for (at, (key, part)) in parts.enumerate() {
-            if at > 0 && !caller.admit() {
-                if may_divide {
+        for (index, (key, part)) in parts.enumerate() {
+            if index > 0 && !caller.admit() {
+                if may_split {
                     self.run().await;
                 }
                 caller.wait_for_quota().await;
@@ -302,12 +314,13 @@ impl Pipeline {
             let part = part.in_transaction(self.multi.is_some());
             let step = TransactionStep::SingleKey(key.clone(), part.with_seed(random()));
             let hash_tag = key.slice_ref(hash_tag_of(key));
-            self.add_task(caller, hash_tag, (slot, at), step).await;
+            self.add_task(caller, hash_tag, (slot, index), step).await;
         }
     }
 
-    /// Adds a command that needs its keys together. With several hash tags, it runs alone.
-    pub(crate) async fn add_together(
+    /// Adds a command that combines several keys. If they span hash tags, it runs immediately and
+    /// ends the pipeline.
+    pub(crate) async fn add_multi_key(
         &mut self,
         caller: &Arc<ClientContext>,
         command: &'static Command,
@@ -335,7 +348,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Adds a script. Unless its keys name one hash tag, it runs alone.
+    /// Adds a script. Unless its keys share one hash tag, it runs immediately and ends the
+    /// pipeline.
     pub(crate) async fn add_script(
         &mut self,
         caller: &Arc<ClientContext>,
@@ -345,10 +359,8 @@ impl Pipeline {
         let Some(slot) = self.add_slot(caller, command, &[]).await else {
             return;
         };
-        let (hash_tag, step) = (
-            common_hash_tag(&call.keys),
-            TransactionStep::Script(Box::new(call)),
-        );
+        let hash_tag = common_hash_tag(&call.keys);
+        let step = TransactionStep::Script(Box::new(call));
         if let Some(hash_tag) = hash_tag {
             return self.add_task(caller, hash_tag, (slot, 0), step).await;
         }
@@ -359,8 +371,8 @@ impl Pipeline {
         self.slots[slot] = ReplySlot::OnKeys(command, replies);
     }
 
-    /// Adds the slot for a command. `None` if a key is too long, or if there is no room. The slot
-    /// has that error then.
+    /// Adds a command's reply slot and returns its index. If a key is too long or memory is
+    /// exhausted, puts that error in the slot and returns `None`.
     async fn add_slot(
         &mut self,
         caller: &Arc<ClientContext>,
@@ -369,25 +381,26 @@ impl Pipeline {
     ) -> Option<usize> {
         let keys = command.keys(arguments);
         let mut checked = keys.iter().try_for_each(|key| check_key(key));
-        // A `MULTI` has made room for all its commands.
+        // `begin_multi` has already reserved memory for all commands of a `MULTI`.
         if self.multi.is_none() {
-            if self.tasks() >= TASKS_MAX {
+            if self.pending_task_count() >= TASKS_MAX {
                 self.run().await;
             }
-            checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
+            checked =
+                checked.and_then(|()| self.memory.take(pending_command_bytes(command, arguments)));
         }
         if let Err(error) = checked {
             self.reject_hash_tags(caller, &keys, &error).await;
             self.reply(Some(command.name), Reply::Error(error)).await;
             return None;
         }
-        let replies = vec![Reply::Nil; command.on_keys(arguments).len().max(1)];
+        let replies = vec![Reply::Nil; command.split_by_key(arguments).len().max(1)];
         self.slots.push(ReplySlot::OnKeys(command, replies));
         Some(self.slots.len() - 1)
     }
 
-    /// Rejects all that the open `MULTI` does to the hash tags of these keys, because Quorate
-    /// cannot run the next command. The caller must add the error as the reply to that command.
+    /// Makes the open `MULTI` fail on the hash tags of these keys, because the next command cannot
+    /// run. The caller must add the error as that command's reply.
     pub(crate) async fn reject_hash_tags(
         &mut self,
         caller: &Arc<ClientContext>,
@@ -397,18 +410,17 @@ impl Pipeline {
         if self.multi.is_none() {
             return;
         }
-        let (position, error) = ((self.slots.len(), 0), Arc::new(error.clone()));
+        let position = (self.slots.len(), 0);
+        let error = Arc::new(error.clone());
         for key in keys {
-            let (hash_tag, step) = (
-                key.slice_ref(hash_tag_of(key)),
-                TransactionStep::Rejected(Arc::clone(&error)),
-            );
+            let hash_tag = key.slice_ref(hash_tag_of(key));
+            let step = TransactionStep::Rejected(Arc::clone(&error));
             self.add_task(caller, hash_tag, position, step).await;
         }
     }
 
-    fn tasks(&self) -> usize {
-        self.waiting.as_ref().map_or(0, |all| all.tasks)
+    fn pending_task_count(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |pending| pending.tasks)
     }
 
     async fn add_task(
@@ -421,11 +433,11 @@ impl Pipeline {
         let multi = self.multi.as_ref();
         let unit = multi.map_or(position.0, |open| open.first_slot);
         let has_watch = multi.is_some_and(|open| open.watch.is_some());
-        let must_run = |all: &PendingTasks| {
-            let is_full = multi.is_none() && all.tasks >= 2 * TASKS_MAX;
-            is_full || !Arc::ptr_eq(&all.caller, caller)
-        };
-        if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
+        let must_run = self.waiting.as_ref().is_some_and(|pending| {
+            let is_full = multi.is_none() && pending.tasks >= 2 * TASKS_MAX;
+            is_full || !Arc::ptr_eq(&pending.caller, caller)
+        });
+        if !has_watch && must_run {
             self.run().await;
         }
         let bytes = COMMAND_BYTES + hash_tag.len();
@@ -435,11 +447,11 @@ impl Pipeline {
             index: HashMap::new(),
             tasks: 0,
         });
-        let at = *waiting.index.entry(hash_tag.clone()).or_insert_with(|| {
+        let tag_index = *waiting.index.entry(hash_tag.clone()).or_insert_with(|| {
             waiting.hash_tags.push((hash_tag, Vec::new()));
             waiting.hash_tags.len() - 1
         });
-        waiting.hash_tags[at].1.push(Task {
+        waiting.hash_tags[tag_index].1.push(Task {
             position,
             unit,
             step,
@@ -448,7 +460,7 @@ impl Pipeline {
         self.yield_budget.spend(bytes).await;
     }
 
-    /// Runs all commands. Afterwards, all replies are known.
+    /// Runs all pending tasks and fills in their reply slots.
     pub(crate) async fn run(&mut self) {
         let Some(PendingTasks {
             caller, hash_tags, ..
@@ -456,16 +468,16 @@ impl Pipeline {
         else {
             return;
         };
-        let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
+        let mut running = FuturesUnordered::new();
+        let mut deadline = Instant::now() + TIMEOUT;
         let mut padding_bytes = 0;
-        // A hash tag begins only when it has a permit. So the frontend has no more hash tags under
-        // way than permits. The hash tags wait together, and their time begins anew whenever one of
-        // them ends.
+        // A hash tag starts only once it has a store permit, which bounds the hash tags in flight.
+        // The waiting hash tags share one deadline, which is reset whenever one completes.
         for (hash_tag, tasks) in hash_tags {
             // Backpressure for small commands that create large values.
             if padding_bytes >= BYTES_MAX {
                 while let Some(replies) = running.next().await {
-                    keep(&mut self.slots, replies);
+                    fill_slots(&mut self.slots, replies);
                 }
                 caller.wait_for_quota().await;
                 (padding_bytes, deadline) = (0, Instant::now() + TIMEOUT);
@@ -475,13 +487,13 @@ impl Pipeline {
                     padding_bytes += command.padding_bytes(caller.bytes_max());
                 }
             }
-            let mut entering = std::pin::pin!(caller.enter_before(deadline));
+            let mut entering = std::pin::pin!(caller.acquire_store_before(deadline));
             let store = loop {
                 tokio::select! {
                     biased;
                     store = &mut entering => break store,
                     Some(replies) = running.next() => {
-                        keep(&mut self.slots, replies);
+                        fill_slots(&mut self.slots, replies);
                         deadline = Instant::now() + TIMEOUT;
                     }
                 }
@@ -496,19 +508,22 @@ impl Pipeline {
                     &self.memory,
                 )),
                 Err(error) => {
-                    let reject = |task: Task| (task.position, Reply::Error(error.clone()));
-                    keep(&mut self.slots, tasks.into_iter().map(reject).collect());
+                    let replies = tasks
+                        .into_iter()
+                        .map(|task| (task.position, Reply::Error(error.clone())))
+                        .collect();
+                    fill_slots(&mut self.slots, replies);
                 }
             }
             self.yield_budget.spend(COMMAND_BYTES).await;
         }
         while let Some(replies) = running.next().await {
-            keep(&mut self.slots, replies);
+            fill_slots(&mut self.slots, replies);
         }
     }
 
-    /// Runs all commands, and returns their replies in order, with their memory. `node` is where
-    /// the last message of the connection went.
+    /// Runs all commands, and returns their replies in order, with the memory reserved for them.
+    /// `node` is the node that accepted the connection's last `PUBLISH`.
     pub(crate) async fn finish(
         mut self,
         channels: &ChannelRegistry,
@@ -546,10 +561,10 @@ impl Pipeline {
 }
 
 /// Puts replies into their slots.
-fn keep(slots: &mut [ReplySlot], replies: Vec<(ReplyPosition, Reply)>) {
-    for ((slot, at), reply) in replies {
+fn fill_slots(slots: &mut [ReplySlot], replies: Vec<(ReplyPosition, Reply)>) {
+    for ((slot, index), reply) in replies {
         if let ReplySlot::OnKeys(_, replies) = &mut slots[slot] {
-            replies[at] = reply;
+            replies[index] = reply;
         }
     }
 }
@@ -566,7 +581,7 @@ async fn run_hash_tag(
     let positions: Vec<ReplyPosition> = tasks.iter().map(|task| task.position).collect();
     let is_watched =
         (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller.database, &hash_tag));
-    let units = tasks
+    let units: Vec<TaskGroup> = tasks
         .chunk_by(|a, b| a.unit == b.unit)
         .map(|tasks| TaskGroup {
             tasks: tasks.len(),
@@ -574,14 +589,16 @@ async fn run_hash_tag(
                 || !tasks
                     .iter()
                     .all(|t| matches!(t.step, TransactionStep::SingleKey(..))),
-        });
-    let units: Vec<TaskGroup> = units.collect();
-    let (mut tasks, mut first) = (tasks.into_iter(), Some(store));
+        })
+        .collect();
+    let mut tasks = tasks.into_iter();
+    let mut first_permit = Some(store);
     let mut replies = Vec::with_capacity(positions.len());
-    for neighbours in units.chunk_by(|a, b| a.is_optimistic == b.is_optimistic) {
-        let (counts, store) = (neighbours.iter().map(|unit| unit.tasks), first.take());
-        if neighbours[0].is_optimistic {
-            // An optimistic transaction has no permit while it waits for others.
+    for group in units.chunk_by(|a, b| a.is_optimistic == b.is_optimistic) {
+        let counts = group.iter().map(|unit| unit.tasks);
+        let store = first_permit.take();
+        if group[0].is_optimistic {
+            // An optimistic transaction must not hold a store permit while it is queued.
             drop(store);
             let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
             let transactions = steps
@@ -590,21 +607,23 @@ async fn run_hash_tag(
             replies.extend(run_transactions(executor, Some(hash_tag.clone()), transactions).await);
             continue;
         }
-        let parts = tasks.by_ref().take(counts.sum());
-        let parts = parts.filter_map(|task| match task.step {
-            TransactionStep::SingleKey(key, command) => Some(KeyOperation {
-                key,
-                command,
-                unit: task.unit,
-            }),
-            TransactionStep::MultiKey(..)
-            | TransactionStep::Script(_)
-            | TransactionStep::Rejected(_) => None,
-        });
-        let parts: Vec<KeyOperation> = parts.collect();
+        let parts: Vec<KeyOperation> = tasks
+            .by_ref()
+            .take(counts.sum())
+            .filter_map(|task| match task.step {
+                TransactionStep::SingleKey(key, command) => Some(KeyOperation {
+                    key,
+                    command,
+                    unit: task.unit,
+                }),
+                TransactionStep::MultiKey(..)
+                | TransactionStep::Script(_)
+                | TransactionStep::Rejected(_) => None,
+            })
+            .collect();
         let store = match store {
             Some(store) => Ok(store),
-            None => caller.enter().await,
+            None => caller.acquire_store().await,
         };
         replies.extend(match store {
             Ok(store) => store.run(&parts, memory).await,
@@ -614,7 +633,7 @@ async fn run_hash_tag(
     positions.into_iter().zip(replies).collect()
 }
 
-/// Runs optimistic transactions that watch nothing. Returns one reply for each of their steps.
+/// Runs optimistic transactions without a watch. Returns one reply per step.
 async fn run_transactions(
     executor: &Arc<Executor>,
     hash_tag: Option<Bytes>,
@@ -623,39 +642,40 @@ async fn run_transactions(
     if let [transaction] = &transactions[..]
         && let Some(error) = transaction.rejection()
     {
-        // One command may reject very many hash tags. They must not all wait for a batch.
+        // Skip the batch queue, because one command can reject a very large number of hash tags.
         return vec![Reply::Error(error); transaction.steps.len()];
     }
     let counts: Vec<usize> = transactions
         .iter()
         .map(|transaction| transaction.steps.len())
         .collect();
-    let ended = Box::pin(executor.run(hash_tag, transactions))
-        .await
-        .into_iter();
-    let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
-        Ok(replies) => replies.unwrap_or_default(),
-        Err(error) => vec![Reply::Error(error); count],
-    });
-    replies.collect()
+    let results = Box::pin(executor.run(hash_tag, transactions)).await;
+    results
+        .into_iter()
+        .zip(counts)
+        .flat_map(|(result, count)| match result {
+            Ok(replies) => replies.unwrap_or_default(),
+            Err(error) => vec![Reply::Error(error); count],
+        })
+        .collect()
 }
 
-/// Some clients send all commands again if the first reply has the code `LOADING` or `NOREPLICAS`.
-/// That must not happen if another command was carried out. `is_all` says whether the client has
-/// sent no others.
-pub(crate) fn prevent_repetition(replies: &mut [Reply], is_all: bool) {
-    let is_repeated = |reply: &Reply| {
+/// Replaces the error codes `LOADING` and `NOREPLICAS`, unless the whole pipeline failed with them.
+/// Some clients resend their entire pipeline if the first reply has such a code, which is unsafe if
+/// any command was applied. `is_whole_pipeline` is true if the client has sent no other commands.
+pub(crate) fn prevent_unsafe_retry(replies: &mut [Reply], is_whole_pipeline: bool) {
+    let is_retryable = |reply: &Reply| {
         matches!(
             reply.error(),
             Some(Error::Loading(_) | Error::NoReplicas(_))
         )
     };
-    if is_all && replies.iter().all(is_repeated) {
+    if is_whole_pipeline && replies.iter().all(is_retryable) {
         return;
     }
     for reply in replies {
-        if let Reply::Error(Error::Loading(why) | Error::NoReplicas(why)) = reply {
-            *reply = Reply::Error(Error::Unavailable(std::mem::take(why)));
+        if let Reply::Error(Error::Loading(message) | Error::NoReplicas(message)) = reply {
+            *reply = Reply::Error(Error::Unavailable(std::mem::take(message)));
         }
     }
 }
@@ -665,13 +685,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pipeline_is_repeated_only_as_a_whole() {
+    fn a_pipeline_is_retryable_only_if_all_commands_failed() {
         let lost = || Reply::Error(Error::NoReplicas("no node is there".into()));
         let mut failed = vec![lost(), lost()];
-        prevent_repetition(&mut failed, true);
+        prevent_unsafe_retry(&mut failed, true);
         assert_eq!(failed, [lost(), lost()]);
         let mut mixed = vec![lost(), Reply::Int(1)];
-        prevent_repetition(&mut mixed, true);
+        prevent_unsafe_retry(&mut mixed, true);
         assert_eq!(
             mixed[0].error().unwrap().to_string(),
             "ERR no node is there"

@@ -1,8 +1,8 @@
 //! The read set and the buffered writes of optimistic transactions, and their atomic commit.
 //!
 //! This is optimistic concurrency control (Kung and Robinson, 1981). A key is read from its first
-//! replica when a command needs it. One write then carries the commands that have changed anything,
-//! and the replica runs them again. Its condition is that no key that was used has changed.
+//! replica when a command needs it. The commit is a single write of the commands that changed
+//! anything, which the replica runs again, on condition that none of the used keys has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,18 +17,20 @@ use crate::redis::budget::{MemoryBudget, PaddingBudget, YieldBudget};
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::random;
 use crate::redis::store::encoding::{EXISTS, RequestSize};
-use crate::redis::store::errors::{error_of, is_too_large, too_large_together, too_much};
+use crate::redis::store::errors::{
+    error_from_response, is_too_large, transaction_rejected_as_too_large, transaction_too_large,
+};
 use crate::redis::store::keys::Snapshot;
 
-/// How the error for a key with a second hash tag begins.
+/// The prefix of the error for a script key with a different hash tag.
 pub(super) const SECOND_HASH_TAG: &str = "script keys must share one hash tag";
-/// So many keys are read at the same time, before a command needs them.
+/// The maximum number of keys that are prefetched concurrently.
 pub(super) const AHEAD_MAX: usize = 16;
 
-/// A commit with no more padding does not wait for others, in bytes.
+/// A commit with at most this many bytes of padding bypasses the connection's `padding_gate`.
 const PADDING_FREE_BYTES: usize = 4 << 10;
 
-/// The advice for a client that uses several hash tags together.
+/// The hint in errors about keys with different hash tags.
 pub(super) const USE_ONE_HASH_TAG: &str = "use a common hash tag, such as the key prefix '{shop}:'";
 
 /// The snapshots of the keys that were read, and the buffered writes to them.
@@ -38,15 +40,15 @@ pub(super) struct ReadSet<'a> {
     memory: &'a MemoryBudget,
     /// Snapshot growth in bytes.
     grown_bytes: usize,
-    /// `None` until the first key decides it.
+    /// `None` until the first key determines it.
     hash_tag: Option<Bytes>,
-    /// The number of the reservation that the reads take.
+    /// The id of the reservation that the reads acquire, if any.
     reservation: Option<u32>,
     /// The result of each read.
     read: BTreeMap<Bytes, Result<Snapshot, Error>>,
     /// The keys that commands have used.
     used: BTreeSet<Bytes>,
-    /// The first key that the present transaction has used.
+    /// The first key used by the current transaction.
     first_of_transaction: Option<Bytes>,
     /// Whether a transaction has used several keys.
     has_combined: bool,
@@ -54,7 +56,7 @@ pub(super) struct ReadSet<'a> {
     writes: Vec<(Bytes, KeyCommand)>,
     size: RequestSize,
     padding: PaddingBudget,
-    /// The budget of the writes. It is that of their request.
+    /// The work budget shared by all writes, because they are sent as one request.
     budget: Budget,
     yield_budget: YieldBudget,
 }
@@ -72,8 +74,8 @@ pub(super) enum CommitOutcome {
 }
 
 impl<'a> ReadSet<'a> {
-    /// With `takes_reservation`, other clients of the hash tag wait from the first read until the
-    /// commit.
+    /// If `takes_reservation` is set, other clients of the hash tag are blocked from the first read
+    /// until the commit.
     pub(super) fn new(
         caller: &'a Arc<ClientContext>,
         memory: &'a MemoryBudget,
@@ -102,7 +104,7 @@ impl<'a> ReadSet<'a> {
         self.caller.database
     }
 
-    /// The next commands belong to another transaction.
+    /// Marks the start of the next transaction in the batch.
     pub(super) fn begin_transaction(&mut self) {
         self.first_of_transaction = None;
     }
@@ -112,18 +114,19 @@ impl<'a> ReadSet<'a> {
     }
 
     /// All keys that were read, with their snapshots.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&Bytes, &Snapshot)> + Clone {
-        let read = self.read.iter();
-        read.filter_map(|(key, read)| Some((key, read.as_ref().ok()?)))
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = (&Bytes, &Snapshot)> + Clone {
+        self.read
+            .iter()
+            .filter_map(|(key, read)| Some((key, read.as_ref().ok()?)))
     }
 
     /// The number of keys that were read.
-    pub(super) fn reads(&self) -> usize {
+    pub(super) fn read_count(&self) -> usize {
         self.read.len()
     }
 
     /// The number of commands that the commit will carry.
-    pub(super) fn writes(&self) -> usize {
+    pub(super) fn write_count(&self) -> usize {
         self.writes.len()
     }
 
@@ -133,29 +136,33 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Adds a condition on a used key to the commit.
-    pub(super) fn require(&mut self, key: &Bytes, condition: KeyCommand) -> Result<(), AbortError> {
+    pub(super) fn add_condition(
+        &mut self,
+        key: &Bytes,
+        condition: KeyCommand,
+    ) -> Result<(), AbortError> {
         let added = self.size.add(&condition, self.caller.bytes_max());
-        added.map_err(|_| AbortError(too_much()))?;
+        added.map_err(|_| AbortError(transaction_too_large()))?;
         self.writes.push((key.clone(), condition));
         Ok(())
     }
 
-    /// Checks the sizes of the values that were changed after so many writes.
+    /// Checks the size limits of the values changed by all but the first `count` writes.
     pub(super) fn check_sizes_after(&self, count: usize) -> Result<(), AbortError> {
         for (key, _) in &self.writes[count..] {
-            let draft = &self.snapshot(key)?.draft;
-            draft.check_deferred_limits().map_err(AbortError)?;
+            let buffer = &self.snapshot(key)?.buffer;
+            buffer.check_deferred_limits().map_err(AbortError)?;
         }
         Ok(())
     }
 
-    /// Keeps only so many writes. The snapshots still have the other changes, so no further command
-    /// may run.
+    /// Discards all but the first `count` writes. The snapshots still contain the discarded
+    /// changes, so no further command may run.
     pub(super) fn discard_writes_after(&mut self, count: usize) {
         self.writes.truncate(count);
     }
 
-    /// Reads the first keys that were not read yet, at the same time.
+    /// Prefetches up to [`AHEAD_MAX`] unread keys concurrently.
     pub(super) async fn read_ahead(&mut self, keys: &[&Bytes]) {
         let mut new = BTreeSet::new();
         for key in keys.iter().filter(|key| !self.has_read(key)) {
@@ -163,26 +170,34 @@ impl<'a> ReadSet<'a> {
                 new.insert((*key).clone());
             }
         }
-        let (caller, reservation, memory) = (self.caller, self.reservation, self.memory);
+        let caller = self.caller;
+        let reservation = self.reservation;
+        let memory = self.memory;
         let reads = new.into_iter().map(|key| async move {
-            let read = async { caller.enter().await?.read(&key, reservation, memory).await };
+            let read = async {
+                caller
+                    .acquire_store()
+                    .await?
+                    .read(&key, reservation, memory)
+                    .await
+            };
             let snapshot = read.await;
             (key, snapshot)
         });
         self.read.extend(join_all(reads).await);
     }
 
-    /// Reads keys of any hash tags.
+    /// Reads keys and marks them as used, without checking their hash tags.
     pub(super) async fn read_all(&mut self, keys: &[&Bytes]) -> Result<(), AbortError> {
-        for some in keys.chunks(AHEAD_MAX) {
-            self.read_ahead(some).await;
-            for key in some {
+        for chunk in keys.chunks(AHEAD_MAX) {
+            self.read_ahead(chunk).await;
+            for key in chunk {
                 self.snapshot(key)?;
                 if self.used.len() == WRITE_KEYS_MAX && !self.used.contains(*key) {
-                    let why = format!(
+                    let message = format!(
                         "too many keys in one transaction or script (limit {WRITE_KEYS_MAX})"
                     );
-                    return Err(AbortError(Error::TooLarge(why.into())));
+                    return Err(AbortError(Error::TooLarge(message.into())));
                 }
                 self.used.insert((*key).clone());
                 self.has_combined |= self
@@ -190,32 +205,32 @@ impl<'a> ReadSet<'a> {
                     .get_or_insert_with(|| (*key).clone())
                     != *key;
             }
-            self.yield_budget.spend(some.len() * Reply::BYTES).await;
+            self.yield_budget.spend(chunk.len() * Reply::BYTES).await;
         }
         Ok(())
     }
 
-    /// Checks that the keys have the hash tag. The first keys that pass decide the hash tag, if it
-    /// is open.
+    /// Checks that all keys have the read set's hash tag. If it has none yet, the first keys that
+    /// pass this check determine it.
     pub(super) fn check_hash_tag(&mut self, keys: &[&Bytes]) -> Result<(), Error> {
         let mut hash_tag = self.hash_tag.clone();
         for key in keys {
             let hash_tag = hash_tag.get_or_insert_with(|| key.slice_ref(hash_tag_of(key)));
             if hash_tag != hash_tag_of(key) {
-                let why = format!(
+                let message = format!(
                     "{SECOND_HASH_TAG}: '{}' does not have the hash tag '{}'; no changes were \
                      applied; {USE_ONE_HASH_TAG}",
                     shown(key),
                     shown(hash_tag)
                 );
-                return Err(Error::Unsupported(why.into()));
+                return Err(Error::Unsupported(message.into()));
             }
         }
         self.hash_tag = hash_tag;
         Ok(())
     }
 
-    /// Reads keys of the hash tag. The commit will check them.
+    /// Checks the keys' hash tag and reads them. The commit will validate that they are unchanged.
     pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), AbortError> {
         self.check_hash_tag(keys).map_err(AbortError)?;
         self.read_all(keys).await
@@ -227,8 +242,7 @@ impl<'a> ReadSet<'a> {
         read.map_err(|error| AbortError(error.clone()))
     }
 
-    /// Runs a command on the snapshots of its keys, one after the other. Its reads share one
-    /// budget.
+    /// Runs a command on the snapshot of each of its keys in turn. Its reads share one work budget.
     pub(super) async fn run_each(
         &mut self,
         command: &'static Command,
@@ -236,10 +250,10 @@ impl<'a> ReadSet<'a> {
     ) -> Result<Reply, AbortError> {
         self.use_keys(&command.keys(arguments)).await?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
-        let parts = command.on_keys(arguments);
-        let replies =
-            parts.map(|(key, part)| self.apply(key, part.with_seed(random()), &mut budget));
-        let replies = replies.collect::<Result<_, _>>()?;
+        let parts = command.split_by_key(arguments);
+        let replies = parts
+            .map(|(key, part)| self.apply(key, part.with_seed(random()), &mut budget))
+            .collect::<Result<_, _>>()?;
         self.yield_budget.spend(budget.steps_spent()).await;
         Ok(command.join(replies))
     }
@@ -257,46 +271,50 @@ impl<'a> ReadSet<'a> {
         reply
     }
 
-    /// Runs a command on a key that was read. `reads` pays for it if it only reads.
+    /// Applies a command to the snapshot of a key that was already read. Read-only commands are
+    /// charged to `read_budget`.
     fn apply(
         &mut self,
         key: &Bytes,
         command: KeyCommand,
-        reads: &mut Budget,
+        read_budget: &mut Budget,
     ) -> Result<Reply, AbortError> {
         let bytes_max = self.caller.bytes_max();
-        let Some(Ok(Snapshot { draft, .. })) = self.read.get_mut(key) else {
+        let Some(Ok(Snapshot { buffer, .. })) = self.read.get_mut(key) else {
             unreachable!("the key was read");
         };
         if command.only_reads() {
-            return draft
-                .run(&command, reads)
+            return buffer
+                .run(&command, read_budget)
                 .within_limits()
                 .map_err(AbortError);
         }
-        let (mut size, bytes_before) = (self.size, draft.bytes());
+        let mut size = self.size;
+        let bytes_before = buffer.bytes();
         self.padding.add(key, &command, bytes_max);
         if size.add(&command, bytes_max).is_err() || self.padding.bytes() > bytes_max {
-            return Err(AbortError(too_much()));
+            return Err(AbortError(transaction_too_large()));
         }
-        draft.defer_limits();
-        let reply = match draft.run_with_short_lived_reply(&command, &mut self.budget) {
-            Reply::Error(Error::OverBudget) => return Err(AbortError(too_much())),
+        buffer.defer_limits();
+        let reply = match buffer.run_with_short_lived_reply(&command, &mut self.budget) {
+            Reply::Error(Error::OverBudget) => return Err(AbortError(transaction_too_large())),
             reply @ Reply::Error(_) => return reply.within_limits().map_err(AbortError),
             reply => reply,
         };
-        let grown = draft.bytes().saturating_sub(bytes_before);
+        let grown = buffer.bytes().saturating_sub(bytes_before);
         self.memory.take(grown).map_err(AbortError)?;
-        (self.size, self.grown_bytes) = (size, self.grown_bytes + grown);
-        // If an expiry time in the past has deleted the value, the replica must do that at once.
-        let is_deleted = draft.value().is_none() && draft.changes().is_renewed;
+        self.size = size;
+        self.grown_bytes += grown;
+        // If an expiry time in the past deleted the value, send an explicit delete so that the
+        // replica also removes it immediately.
+        let is_deleted = buffer.value().is_none() && buffer.changes().is_renewed;
         let command = if is_deleted { redis::delete() } else { command };
         self.writes.push((key.clone(), command));
         Ok(reply)
     }
 
-    /// Runs a command that needs its keys together.
-    pub(super) async fn run_together(
+    /// Runs a command that combines several keys.
+    pub(super) async fn run_multi_key(
         &mut self,
         command: &'static Command,
         arguments: &[Bytes],
@@ -304,35 +322,36 @@ impl<'a> ReadSet<'a> {
         let keys = command.keys(arguments);
         self.use_keys(&keys).await?;
         let (reply, writes) = self.combine(command, arguments, &keys).await?;
-        for (at, write) in writes {
-            if let Reply::Error(error) = self.run(keys[at], write).await? {
+        for (index, write) in writes {
+            if let Reply::Error(error) = self.run(keys[index], write).await? {
                 return Err(AbortError(error));
             }
         }
         reply.within_limits().map_err(AbortError)
     }
 
-    /// The reply and the writes of a command that needs its keys together. They were read.
+    /// Computes the reply and the writes of a multi-key command. Its keys must already be read.
     pub(super) async fn combine(
         &mut self,
         command: &'static Command,
         arguments: &[Bytes],
         keys: &[&Bytes],
     ) -> Result<quorate_redis::Outcome, AbortError> {
-        let drafts = keys.iter().map(|key| Ok(&self.snapshot(key)?.draft));
-        let drafts: Vec<&ValueBuffer> = drafts.collect::<Result<_, AbortError>>()?;
+        let buffers: Vec<&ValueBuffer> = keys
+            .iter()
+            .map(|key| Ok(&self.snapshot(key)?.buffer))
+            .collect::<Result<_, AbortError>>()?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
-        let outcome = command.run_together(&drafts, arguments, &mut budget);
+        let outcome = command.run_together(&buffers, arguments, &mut budget);
         self.yield_budget.spend(budget.steps_spent()).await;
         Ok(outcome)
     }
 
-    /// Stores the changes, if no key that was used has changed. Without changes, it checks only
-    /// that the keys of each transaction had their values at one moment. It also ends the
-    /// reservation.
+    /// Stores the changes if none of the used keys has changed, and releases the reservation.
+    /// Without changes, it only validates that each transaction read a consistent snapshot.
     ///
     /// # Errors
-    /// If the request has failed. The error says whether it may have stored the changes.
+    /// If the request failed. The error states whether the changes may have been stored.
     pub(super) async fn commit(self) -> Result<CommitOutcome, Error> {
         let has_writes = self.has_writes();
         if self.writes.is_empty() && !self.has_combined {
@@ -346,12 +365,12 @@ impl<'a> ReadSet<'a> {
                 Some(self.caller.padding_gate.lock().await)
             }
         };
-        let store = self.caller.enter().await?;
+        let store = self.caller.acquire_store().await?;
         let mut by_key = BTreeMap::<&Bytes, Vec<&KeyCommand>>::new();
         for (key, command) in &self.writes {
             by_key.entry(key).or_default().push(command);
         }
-        let used = self.all().filter(|(key, _)| self.used.contains(*key));
+        let used = self.snapshots().filter(|(key, _)| self.used.contains(*key));
         let were_absent = used.clone().all(|(_, read)| read.context.is_empty());
         let keys = used.map(|(key, read)| {
             let commands = by_key.remove(key).unwrap_or_else(|| vec![&*EXISTS]);
@@ -361,37 +380,38 @@ impl<'a> ReadSet<'a> {
                 ..store.key_write(key, commands)?
             })
         });
-        let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
+        let keys = keys.collect::<Result<_, Error>>()?;
+        let memory = self.memory;
         let response = if has_writes {
             store.write(keys, self.reservation, memory).await
         } else {
-            store.read_together(keys, self.reservation, memory).await
+            store.read_atomically(keys, self.reservation, memory).await
         };
         match response? {
             Response::Keys(_) => Ok(CommitOutcome::Done),
-            // The bucket is created with the first write.
+            // The bucket does not exist until the first write.
             Response::Rejected(Rejection::NotFound(_)) if were_absent && !has_writes => {
                 Ok(CommitOutcome::Done)
             }
-            // A context is not accepted if its bucket was emptied in the meantime.
+            // A context is rejected if its bucket was flushed in the meantime.
             Response::Rejected(Rejection::ConditionFailed(_) | Rejection::BadContext(_)) => {
                 Ok(CommitOutcome::KeyChanged)
             }
-            Response::Rejected(rejection) if is_too_large(&rejection) => {
-                Ok(CommitOutcome::TooLarge(too_large_together(&rejection)))
-            }
-            other => Err(error_of(other, has_writes)),
+            Response::Rejected(rejection) if is_too_large(&rejection) => Ok(
+                CommitOutcome::TooLarge(transaction_rejected_as_too_large(&rejection)),
+            ),
+            other => Err(error_from_response(other, has_writes)),
         }
     }
 
-    /// Ends the reservation without a change. If this fails, the reservation soon ends by itself.
+    /// Releases the reservation without writing. If this fails, the reservation expires shortly.
     async fn end_reservation(&self) {
         if let (Some(_), Some(key)) = (self.reservation, self.read.keys().next())
-            && let Ok(store) = self.caller.enter().await
-            && let Ok(nothing) = store.key_write(key, [&*EXISTS])
+            && let Ok(store) = self.caller.acquire_store().await
+            && let Ok(no_op) = store.key_write(key, [&*EXISTS])
         {
             let _ = store
-                .read_together(vec![nothing], self.reservation, self.memory)
+                .read_atomically(vec![no_op], self.reservation, self.memory)
                 .await;
         }
     }

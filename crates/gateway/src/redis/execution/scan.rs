@@ -1,9 +1,9 @@
 //! `SCAN`, `KEYS` and `DBSIZE`.
 //!
-//! A scan lists one partition after the other. Its cursor names a partition. Within a large
-//! partition, it also has a hash of the last key that was listed. The frontend remembers the keys
-//! of its latest cursors. Any other frontend can continue the scan, too: it searches the partition
-//! for the key with this hash. If that key was deleted, it begins the partition again.
+//! A scan lists the partitions in order. Its cursor encodes a partition and, within a large
+//! partition, a hash of the last key listed. The frontend caches the keys of its latest cursors.
+//! Any other frontend can also continue the scan, by searching the partition for the key with that
+//! hash. If the key was deleted, the scan restarts that partition.
 //!
 //! *Invariant:* a key that exists during the whole scan is returned, at least once.
 
@@ -19,16 +19,16 @@ use tokio::sync::OnceCell;
 use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::commands::KeyOperation;
-use crate::redis::store::errors::error_of;
+use crate::redis::store::errors::error_from_response;
 use crate::shared::backend::parse_layout;
 
-/// The number of bits of a cursor. Some clients read it as a floating-point number.
+/// The cursor width in bits. Some clients parse cursors as floating-point numbers.
 const BITS: u32 = 52;
-/// The number of keys in a page. The pattern has the budget of one request for each page.
+/// The page size. Pattern matching gets the work budget of one request per page.
 const PAGE_KEYS: u32 = 1_000;
-/// A call of `SCAN` lists at most so many partitions.
+/// The maximum number of partitions that one `SCAN` call lists.
 const PARTITIONS_MAX: usize = 32;
-/// How many cursors a frontend remembers.
+/// The number of cursors that a frontend caches.
 const CURSORS_MAX: usize = 256;
 
 /// A frontend's scan state.
@@ -36,12 +36,12 @@ const CURSORS_MAX: usize = 256;
 pub(crate) struct ScanCache {
     /// The number of partitions, which never changes.
     partitions: OnceCell<u16>,
-    /// The latest cursors within partitions, each with its database and its key.
+    /// Maps the database and cursor of recent mid-partition scans to the last key listed.
     cursors: Mutex<VecDeque<((u16, u64), String)>>,
 }
 
 impl ScanCache {
-    pub(crate) fn of<'a>(&'a self, caller: &'a Arc<ClientContext>) -> Scanner<'a> {
+    pub(crate) fn scanner<'a>(&'a self, caller: &'a Arc<ClientContext>) -> Scanner<'a> {
         Scanner {
             scans: self,
             caller,
@@ -55,8 +55,9 @@ impl ScanCache {
 }
 
 /// The keys of a page that match a pattern.
-fn matching(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Error> {
-    let (mut found, mut budget) = (Vec::new(), Budget::new(0));
+fn matching_keys(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Error> {
+    let mut found = Vec::new();
+    let mut budget = Budget::new(0);
     for key in keys.iter().map(|key| from_text(key)) {
         if pattern.map_or(Ok(true), |pattern| pattern.matches(&key, &mut budget))? {
             found.push(Reply::Bulk(key));
@@ -79,7 +80,9 @@ impl Scanner<'_> {
         memory: &MemoryBudget,
     ) -> Result<Reply, Error> {
         let cursor = arguments.cursor()?;
-        let (mut pattern, mut count, mut type_name) = (None, 10, None);
+        let mut pattern = None;
+        let mut count = 10;
+        let mut type_name = None;
         while let Some(option) = arguments.option() {
             match &option[..] {
                 "match" => pattern = Some(arguments.bytes()?),
@@ -88,12 +91,15 @@ impl Scanner<'_> {
                 _ => return Err(Error::SYNTAX),
             }
         }
-        let pattern = pattern.map(|pattern| Pattern::new(pattern, &mut Budget::new(0)));
-        let pattern = pattern.transpose()?;
+        let pattern = pattern
+            .map(|pattern| Pattern::new(pattern, &mut Budget::new(0)))
+            .transpose()?;
         let (keys, next) = self.next_keys(cursor, count).await?;
-        let mut found = matching(&keys, pattern.as_ref())?;
+        let mut found = matching_keys(&keys, pattern.as_ref())?;
         if let Some(name) = type_name {
-            found = self.of_type(found, Reply::Simple(name), memory).await?;
+            found = self
+                .filter_by_type(found, Reply::Simple(name), memory)
+                .await?;
         }
         Ok(Reply::Array(vec![
             Reply::bulk(next.to_string()),
@@ -101,8 +107,8 @@ impl Scanner<'_> {
         ]))
     }
 
-    /// The keys for which `TYPE` has this reply.
-    async fn of_type(
+    /// Keeps the keys for which `TYPE` returns `wanted`.
+    async fn filter_by_type(
         &self,
         keys: Vec<Reply>,
         wanted: Reply,
@@ -113,19 +119,28 @@ impl Scanner<'_> {
         for key in keys {
             let Reply::Bulk(name) = &key else { continue };
             self.caller.wait_for_quota().await;
-            let part = KeyOperation::alone(name, command.clone());
-            match self.caller.enter().await?.run(&[part], memory).await.pop() {
+            let part = KeyOperation::single(name, command.clone());
+            match self
+                .caller
+                .acquire_store()
+                .await?
+                .run(&[part], memory)
+                .await
+                .pop()
+            {
                 Some(Reply::Error(error)) => return Err(error),
-                reply => found.extend((reply.as_ref() == Some(&wanted)).then_some(key)),
+                reply if reply.as_ref() == Some(&wanted) => found.push(key),
+                _ => {}
             }
         }
         Ok(found)
     }
 
-    /// About `count` keys or more from a cursor on, and the next cursor. It is 0 at the end.
+    /// Returns roughly `count` or more keys from `cursor` onwards, and the next cursor, which is 0
+    /// at the end of the scan.
     async fn next_keys(&self, cursor: u64, count: usize) -> Result<(Vec<String>, u64), Error> {
         if cursor == 0 {
-            // A small bucket takes one request, and not one for each partition.
+            // List a small bucket with a single request, instead of one per partition.
             let first = self.list(None, None).await?;
             if first.next.is_none() {
                 return Ok((first.keys, 0));
@@ -133,18 +148,19 @@ impl Scanner<'_> {
         }
         let partitions = u64::from(self.partitions().await?);
         let width = (1 << BITS) / partitions;
-        let (mut found, mut within) = (Vec::new(), cursor % width);
+        let mut found = Vec::new();
+        let mut offset = cursor % width;
         let mut rest = cursor / width..partitions;
         for number in rest.by_ref().take(PARTITIONS_MAX) {
             let partition = Partition(number as u16);
-            let after = match std::mem::take(&mut within) {
+            let after = match std::mem::take(&mut offset) {
                 0 => None,
-                _ => self.key_of(cursor, partition, width).await?,
+                _ => self.find_resume_key(cursor, partition, width).await?,
             };
             let page = self.list(Some(partition), after).await?;
             found.extend(page.keys);
             if let Some(last) = page.next {
-                let next = number * width + self.hash_of(&last, width);
+                let next = number * width + self.cursor_offset(&last, width);
                 let mut cursors = self.scans.cursors();
                 cursors.truncate(CURSORS_MAX - 1);
                 cursors.push_front(((self.caller.database, next), last));
@@ -157,13 +173,14 @@ impl Scanner<'_> {
         Ok((found, rest.next().map_or(0, |number| number * width)))
     }
 
-    /// The part of a cursor that stands for a key: a number from 1 to `width` − 1.
-    fn hash_of(&self, key: &str, width: u64) -> u64 {
+    /// Hashes a key to its offset within a partition's cursor range, from 1 to `width` − 1.
+    fn cursor_offset(&self, key: &str, width: u64) -> u64 {
         1 + quorate_ring::key_hash(&self.caller.bucket(), key.as_bytes()) % (width - 1)
     }
 
-    /// The key after which a scan continues. `None` if it is not in the partition any more.
-    async fn key_of(
+    /// Finds the key after which a scan resumes. Returns `None` if the partition no longer contains
+    /// it.
+    async fn find_resume_key(
         &self,
         cursor: u64,
         partition: Partition,
@@ -173,7 +190,7 @@ impl Scanner<'_> {
             let cursors = self.scans.cursors();
             let known = cursors
                 .iter()
-                .find(|(of, _)| *of == (self.caller.database, cursor));
+                .find(|(id, _)| *id == (self.caller.database, cursor));
             known.map(|(_, key)| key.clone())
         };
         let mut after = None;
@@ -181,7 +198,7 @@ impl Scanner<'_> {
             let page = self.list(Some(partition), after).await?;
             let mut keys = page.keys.iter().chain(&page.next);
             found = keys
-                .find(|key| self.hash_of(key, width) == cursor % width)
+                .find(|key| self.cursor_offset(key, width) == cursor % width)
                 .cloned();
             after = page.next;
             if after.is_none() {
@@ -191,27 +208,28 @@ impl Scanner<'_> {
         Ok(found)
     }
 
-    /// `KEYS`.
+    /// `KEYS`: returns all keys that match a pattern.
     pub(crate) async fn keys(&self, pattern: &[u8], memory: &MemoryBudget) -> Result<Reply, Error> {
         let pattern = Pattern::new(pattern, &mut Budget::new(0))?;
-        let (mut found, mut taken) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut reserved = 0;
         let visited = self.visit_keys(|keys| {
-            let keys = matching(keys, Some(&pattern))?;
+            let keys = matching_keys(keys, Some(&pattern))?;
             let bytes = keys.iter().map(Reply::size).sum();
             let too_many =
                 |_| Error::OutOfMemory("too many matching keys for one reply; use SCAN".into());
             memory.take(bytes).map_err(too_many)?;
-            taken += bytes;
+            reserved += bytes;
             found.extend(keys);
             Ok(())
         });
         let visited = visited.await;
-        // The pipeline counts the reply again.
-        memory.release(taken);
+        // The pipeline reserves memory for the reply itself.
+        memory.release(reserved);
         visited.map(|()| Reply::Array(found))
     }
 
-    /// The number of keys.
+    /// `DBSIZE`: counts the keys by listing them.
     pub(crate) async fn count_keys(&self) -> Result<usize, Error> {
         let mut count = 0;
         let visited = self.visit_keys(|keys| {
@@ -221,8 +239,8 @@ impl Scanner<'_> {
         visited.await.map(|()| count)
     }
 
-    /// Visits all keys, page by page. It lists one partition after the other, because a page of
-    /// the whole bucket asks all partitions.
+    /// Visits all keys, page by page. Lists one partition at a time, because each page of a
+    /// whole-bucket listing queries all partitions.
     async fn visit_keys(
         &self,
         mut visit: impl FnMut(&[String]) -> Result<(), Error>,
@@ -245,7 +263,7 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    /// Lists a page. Each one counts as a request for the caller's rate.
+    /// Lists one page, which counts as one request against the caller's rate limit.
     async fn list(
         &self,
         partition: Option<Partition>,
@@ -259,21 +277,33 @@ impl Scanner<'_> {
             ..ListRequest::default()
         };
         self.caller.wait_for_quota().await;
-        match self.caller.enter().await?.call(Request::List(list)).await {
+        match self
+            .caller
+            .acquire_store()
+            .await?
+            .call(Request::List(list))
+            .await
+        {
             Response::Listed(listing) => Ok(listing),
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         }
     }
 
-    /// The number of partitions of the cluster.
+    /// Returns the cluster's partition count, which is fetched once and cached.
     async fn partitions(&self) -> Result<u16, Error> {
-        let ask = async || match self.caller.enter().await?.call(Request::Describe).await {
+        let fetch = async || match self
+            .caller
+            .acquire_store()
+            .await?
+            .call(Request::Describe)
+            .await
+        {
             Response::Described(node) => match parse_layout(&node.layout) {
                 Ok(layout) => Ok(layout.partitions()),
-                Err(why) => Err(Error::Unavailable(why.into())),
+                Err(reason) => Err(Error::Unavailable(reason.into())),
             },
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         };
-        self.scans.partitions.get_or_try_init(ask).await.copied()
+        self.scans.partitions.get_or_try_init(fetch).await.copied()
     }
 }

@@ -2,8 +2,8 @@
 //! multi-key command, or a `MULTI` with one of these or with `WATCH`.
 //!
 //! A script runs in a child process (`quorate_script`), and sends each of its commands here.
-//! *Invariant:* the frontend trusts nothing that a child sends. Each command goes through the
-//! table, the roles of the caller, and the limits of a request.
+//! *Invariant:* the frontend trusts nothing that a child sends. Each command is checked against the
+//! command table, the caller's roles and the request limits.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,15 +15,16 @@ use quorate_script::{Failure, Host, Pool, Runner};
 use tokio::time::{Instant, timeout_at};
 
 use super::read_set::{AbortError, ReadSet, SECOND_HASH_TAG};
-use super::scripts::{ScriptCall, deadline_exceeded, error_of_failure, owner_of};
-use super::watch::notice_changes;
+use super::scripts::{ScriptCall, deadline_exceeded, error_from_script_failure, owner_of};
+use super::watch::detect_changes;
 use crate::redis::budget::MemoryBudget;
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::TIMEOUT;
 use crate::redis::store::watched::Watch;
 
-/// After this time, a batch begins no further transaction, and a transaction returns its child
-/// between two steps. So a batch fits into a reservation, and other credentials get a child.
+/// After this time, a batch starts no further transaction, and a transaction releases its child
+/// process between steps. This keeps a batch within its reservation, and lets other credentials use
+/// the child processes.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
 /// The part of a command that applies to one hash tag. It has one reply.
@@ -38,7 +39,7 @@ pub(super) enum TransactionStep {
 
 pub(super) struct OptimisticTransaction {
     pub(super) caller: Arc<ClientContext>,
-    /// The memory of the pipeline that gets the replies.
+    /// The memory budget of the pipeline that receives the replies.
     pub(super) memory: MemoryBudget,
     /// No step begins after this time.
     pub(super) deadline: Instant,
@@ -50,11 +51,11 @@ pub(super) struct OptimisticTransaction {
 /// The replies of a transaction, one for each step. `None` if a watched key has changed.
 pub(super) type TransactionReplies = Option<Vec<Reply>>;
 
-/// Why a transaction has no replies.
+/// The reason why a transaction failed as a whole.
 pub(super) enum TransactionError {
-    /// It may succeed if it runs first on a fresh read set.
+    /// The transaction may succeed if it is retried on a fresh read set.
     Aborted(Error),
-    /// A script has exceeded its own limits, or the transaction is late.
+    /// A script exceeded its own limits, or the transaction missed its deadline.
     Failed(Error),
 }
 
@@ -64,8 +65,8 @@ impl From<AbortError> for TransactionError {
     }
 }
 
-/// The memory that a reply takes beyond that of its command, in bytes.
-fn bytes_of(reply: &Reply) -> usize {
+/// Returns the bytes that a reply needs beyond the memory reserved for its command.
+fn extra_reply_bytes(reply: &Reply) -> usize {
     reply.size().saturating_sub(1 << 10)
 }
 
@@ -84,9 +85,9 @@ impl OptimisticTransaction {
         }
     }
 
-    /// The keys that the transaction names, as far as they are at hand. A script may use others.
+    /// Returns the keys that are known in advance, for prefetching. A script may use others.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let of_steps = self.steps.iter().flat_map(|step| match step {
+        let step_keys = self.steps.iter().flat_map(|step| match step {
             TransactionStep::SingleKey(key, _) => std::slice::from_ref(key),
             TransactionStep::MultiKey(..) | TransactionStep::Rejected(_) => &[],
             TransactionStep::Script(call) => &call.keys,
@@ -94,7 +95,7 @@ impl OptimisticTransaction {
         self.watch
             .iter()
             .flat_map(|watch| watch.keys())
-            .chain(of_steps)
+            .chain(step_keys)
     }
 
     /// The error of the first [`TransactionStep::Rejected`].
@@ -105,13 +106,14 @@ impl OptimisticTransaction {
         })
     }
 
-    /// Releases the memory of replies that the client does not get.
+    /// Releases the memory of discarded replies.
     pub(super) fn release(&self, replies: &[Reply]) {
-        self.memory.release(replies.iter().map(bytes_of).sum());
+        self.memory
+            .release(replies.iter().map(extra_reply_bytes).sum());
     }
 
-    /// Runs the transaction, and takes the memory for its replies. `runner` gets a child process if
-    /// a script needs one.
+    /// Runs the transaction and reserves memory for its replies. If a script needs a child process,
+    /// one is acquired and stored in `runner`.
     ///
     /// # Errors
     /// If the writes of the transaction must be discarded.
@@ -122,26 +124,28 @@ impl OptimisticTransaction {
         runner: &mut Option<Runner<'a>>,
     ) -> Result<TransactionReplies, TransactionError> {
         read_set.begin_transaction();
-        let writes_before = read_set.writes();
+        let writes_before = read_set.write_count();
         if let Some(watch) = &self.watch {
-            read_set.use_keys(&Vec::from_iter(watch.keys())).await?;
-            if notice_changes(watch, read_set) {
+            read_set.use_keys(&watch.keys().collect::<Vec<_>>()).await?;
+            if detect_changes(watch, read_set) {
                 return Ok(None);
             }
             for (key, condition) in watch.conditions() {
-                read_set.require(key, condition)?;
+                read_set.add_condition(key, condition)?;
             }
         }
-        let (mut replies, mut since) = (Vec::with_capacity(self.steps.len()), Instant::now());
+        let mut replies = Vec::with_capacity(self.steps.len());
+        let mut slice_start = Instant::now();
         for step in &self.steps {
-            if since.elapsed() > SLICE_MAX {
-                (*runner, since) = (None, Instant::now());
+            if slice_start.elapsed() > SLICE_MAX {
+                *runner = None;
+                slice_start = Instant::now();
             }
             let reply = self
                 .run_step(step, read_set, pool, runner)
                 .await
                 .and_then(|reply| {
-                    let taken = self.memory.take(bytes_of(&reply));
+                    let taken = self.memory.take(extra_reply_bytes(&reply));
                     taken.map(|()| reply).map_err(TransactionError::Aborted)
                 });
             replies.push(reply.inspect_err(|_| self.release(&replies))?);
@@ -149,7 +153,7 @@ impl OptimisticTransaction {
         let checked = read_set.check_sizes_after(writes_before);
         checked.inspect_err(|_| self.release(&replies))?;
         if let Some(watch) = &self.caller.watch {
-            notice_changes(watch, read_set);
+            detect_changes(watch, read_set);
         }
         Ok(Some(replies))
     }
@@ -177,7 +181,7 @@ impl OptimisticTransaction {
                 Ok(read_set.run(key, command.clone()).await?)
             }
             TransactionStep::MultiKey(command, arguments) => {
-                Ok(read_set.run_together(command, arguments).await?)
+                Ok(read_set.run_multi_key(command, arguments).await?)
             }
             TransactionStep::Script(call) => self.run_script(call, read_set, pool, runner).await,
             TransactionStep::Rejected(error) => Err(TransactionError::Failed(Error::clone(error))),
@@ -191,17 +195,18 @@ impl OptimisticTransaction {
         pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, TransactionError> {
-        let failed = |failure| TransactionError::Failed(error_of_failure(&failure));
+        let failed = |failure| TransactionError::Failed(error_from_script_failure(&failure));
         let runner = match runner {
             Some(runner) => runner,
             None => {
                 let owner = owner_of(&self.caller);
-                let new = timeout_at(self.deadline, pool.runner(&owner)).await;
-                let new = new.map_err(|_| TransactionError::Failed(deadline_exceeded()))?;
+                let new = timeout_at(self.deadline, pool.runner(&owner))
+                    .await
+                    .map_err(|_| TransactionError::Failed(deadline_exceeded()))?;
                 runner.insert(new.map_err(failed)?)
             }
         };
-        let writes_before = read_set.writes();
+        let writes_before = read_set.write_count();
         let mut host = ScriptHost {
             caller: &self.caller,
             may_write: call.may_write,
@@ -217,15 +222,17 @@ impl OptimisticTransaction {
                 None => Ok(reply),
             },
             // As in Redis, the rest of a `MULTI` runs.
-            (Err(why @ Failure::DoesNotCompile(_)), _) if read_set.writes() == writes_before => {
-                Ok(Reply::Error(error_of_failure(&why)))
+            (Err(failure @ Failure::DoesNotCompile(_)), _)
+                if read_set.write_count() == writes_before =>
+            {
+                Ok(Reply::Error(error_from_script_failure(&failure)))
             }
-            (Err(why), _) => Err(failed(why)),
+            (Err(failure), _) => Err(failed(failure)),
         }
     }
 }
 
-/// `TIME`.
+/// `TIME`: returns the Unix time as seconds and microseconds.
 pub(crate) fn time() -> Reply {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -234,13 +241,15 @@ pub(crate) fn time() -> Reply {
     Reply::Array(parts.map(Reply::bulk).into())
 }
 
-/// Whether a script has ended with this error of a command. It may have added words to the text.
+/// Whether a script terminated with this command error, possibly wrapped in additional text.
 fn is_uncaught(error: &Error, reply: &Reply) -> bool {
-    // The reply of a script has no line breaks.
+    // Line breaks are stripped from a script's error reply.
     let text = error.to_string().replace(['\r', '\n'], " ");
-    let end = reply.error().map(Error::to_string);
-    // The script may have caught several errors for a second hash tag, and raised an earlier one.
-    end.is_some_and(|end| end.contains(&text) || end.contains(SECOND_HASH_TAG))
+    let script_error = reply.error().map(Error::to_string);
+    // The script may have caught several hash tag errors, and re-raised an earlier one.
+    script_error.is_some_and(|script_error| {
+        script_error.contains(&text) || script_error.contains(SECOND_HASH_TAG)
+    })
 }
 
 /// Runs the commands of one script.
@@ -248,10 +257,11 @@ struct ScriptHost<'a, 'c> {
     caller: &'a ClientContext,
     may_write: bool,
     read_set: &'a mut ReadSet<'c>,
-    /// The error of a [`AbortError`]. All further commands get it, too.
+    /// The error that aborted the script. All further commands fail with it, too.
     stop: Option<Error>,
-    /// The error of the last command that Redis would have run, such as one on a second hash tag.
-    /// The script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
+    /// The error of the last command that Redis supports but Quorate does not, such as one on a
+    /// second hash tag. As in Redis Cluster, the script may catch it; otherwise its writes are
+    /// discarded.
     unsupported: Option<Error>,
 }
 
@@ -264,7 +274,8 @@ impl Host for ScriptHost<'_, '_> {
                     Err(AbortError(error)) => Reply::Error(self.stop.insert(error).clone()),
                 },
                 Err(error) => {
-                    // Commands that work are counted with their script.
+                    // Only rejections are counted here; successful commands count as part of their
+                    // script.
                     let name = argv.first().map_or("unknown", |name| Command::label(name));
                     let is_rejected = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
                     let reply = Reply::Error(error);
@@ -282,17 +293,19 @@ impl Host for ScriptHost<'_, '_> {
 impl ScriptHost<'_, '_> {
     /// Checks that the script may call this command.
     fn check(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
-        self.stop.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.stop {
+            return Err(error.clone());
+        }
         let command = Command::of(argv)?;
-        if matches!(command.run, ExecutionMode::Frontend(how) if how != FrontendCommand::Time)
+        if matches!(command.run, ExecutionMode::Frontend(kind) if kind != FrontendCommand::Time)
             || matches!(command.run, ExecutionMode::Keyless(_))
         {
-            let why = format!(
+            let message = format!(
                 "command '{}' is not allowed from scripts: only key commands and TIME are \
                  supported",
                 command.name
             );
-            return Err(Error::Unsupported(why.into()));
+            return Err(Error::Unsupported(message.into()));
         }
         match (command.writes(), self.may_write) {
             (false, _) => Ok(command),
@@ -315,7 +328,7 @@ impl ScriptHost<'_, '_> {
             ExecutionMode::OneKey(_) | ExecutionMode::EachKey(..) => {
                 self.read_set.run_each(command, arguments).await
             }
-            ExecutionMode::MultiKey(..) => self.read_set.run_together(command, arguments).await,
+            ExecutionMode::MultiKey(..) => self.read_set.run_multi_key(command, arguments).await,
             ExecutionMode::Frontend(_) | ExecutionMode::Keyless(_) => Ok(time()),
         }
     }

@@ -1,8 +1,8 @@
 //! Cluster-wide pub/sub: `PUBLISH`, the fan-out of messages, and scatter-gather for `PUBSUB`.
 //!
-//! While a frontend has subscribers, it polls the messages of all databases from all nodes. One
-//! task passes them to the queues of the tenants. It also responds to the questions of `PUBSUB`,
-//! which travel like messages.
+//! While a frontend has subscribers, it polls all nodes for the messages of all databases. One task
+//! forwards the messages to the tenants' queues. It also responds to `PUBSUB` queries, which are
+//! distributed like messages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,31 +20,31 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::keyspace::database_in;
+use super::keyspace::keyspace_channel_database;
 use super::tenants::{SubscriberCounts, TenantRegistry};
-use crate::redis::budget::{YieldBudget, size_of};
+use crate::redis::budget::{YieldBudget, command_bytes};
 use crate::redis::store::caller::ClientContext;
 use crate::redis::store::client::random;
-use crate::redis::store::databases::bucket_of;
-use crate::redis::store::errors::error_of_rejection;
+use crate::redis::store::databases::bucket_name;
+use crate::redis::store::errors::error_from_rejection;
 use crate::shared::limits::Limits;
 use crate::shared::notify::WatchUsageTracker;
 use crate::shared::resource_pool::QuotaKey;
 
-/// The longest name of a channel, in bytes. The channel of the longest key fits.
+/// The maximum channel name length in bytes, enough for the keyspace channel of the longest key.
 const NAME_BYTES_MAX: usize = 2 << 10;
-/// How long a command waits for the feed or for a watch. A silent node delays them by 4 s.
+/// How long a command waits for the feed or for a watch. An unresponsive node delays them by 4 s.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The feed outlives the last subscription by this time, because Celery subscribes for each task.
 const LINGER_TIME: Duration = Duration::from_secs(60);
-/// How long `PUBSUB` waits for other frontends. A frontend that has stopped still counts for 3 s.
+/// How long `PUBSUB` waits for other frontends. A stopped frontend remains registered for 3 s.
 const COUNTS_TIME: Duration = Duration::from_secs(2);
-/// The maximum size of a question, and of the response of one frontend, in bytes. Both take room
-/// from messages.
+/// The maximum sizes of a `PUBSUB` query and of one frontend's response, in bytes. Both compete
+/// with messages for buffer space.
 const QUERY_BYTES_MAX: usize = 64 << 10;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// How many `PUBSUB` commands a frontend runs at the same time, and how many responses it has under
-/// way for each database. One credential can run half of these commands.
+/// The maximum number of concurrent `PUBSUB` commands per frontend, and of responses in flight per
+/// database. One credential can run half of these commands.
 const QUERIES_MAX: usize = 32;
 const RESPONSES_MAX: usize = 64;
 /// A frontend sends this instead of its counts if they exceed its budget.
@@ -57,29 +57,29 @@ pub(crate) struct ChannelRegistry {
     pub(super) accounts: WatchUsageTracker,
     /// Lock order: this lock comes before that of a subscriber's queue.
     table: Mutex<ChannelTable>,
-    askers: Semaphore,
+    query_permits: Semaphore,
     /// Limits the time spent serving queries.
-    responding: Throttle,
+    response_throttle: Throttle,
 }
 
 pub(super) struct ChannelTable {
     pub(super) tenants: TenantRegistry,
     /// The feed, and when it was last needed.
     feed: Option<(Arc<Feed>, Instant)>,
-    /// Where the responses to the questions of this frontend go.
-    questions: HashMap<u64, mpsc::UnboundedSender<SubscriberCounts>>,
+    /// The response channels of this frontend's pending queries, by query id.
+    queries: HashMap<u64, mpsc::UnboundedSender<SubscriberCounts>>,
 }
 
-/// A copy of the name of a channel. An argument of a command may be a part of a large buffer.
-pub(super) fn channel_of(name: &[u8]) -> Result<Bytes, Error> {
+/// Validates a channel name and copies it, because a command argument may pin a large buffer.
+pub(super) fn parse_channel_name(name: &[u8]) -> Result<Bytes, Error> {
     if name.len() > NAME_BYTES_MAX {
-        let why = format!("channel name or pattern too long (limit {NAME_BYTES_MAX} bytes)");
-        return Err(Error::TooLarge(why.into()));
+        let message = format!("channel name or pattern too long (limit {NAME_BYTES_MAX} bytes)");
+        return Err(Error::TooLarge(message.into()));
     }
     Ok(Bytes::copy_from_slice(name))
 }
 
-fn no_node() -> Error {
+fn no_reachable_node() -> Error {
     Error::Loading("pub/sub unavailable: no node is reachable; retry later".into())
 }
 
@@ -92,29 +92,37 @@ impl ChannelRegistry {
             table: Mutex::new(ChannelTable {
                 tenants: TenantRegistry::new(limits.response_memory_max() / 4),
                 feed: None,
-                questions: HashMap::new(),
+                queries: HashMap::new(),
             }),
-            responding: Throttle::default(),
-            askers: Semaphore::new(QUERIES_MAX),
+            response_throttle: Throttle::default(),
+            query_permits: Semaphore::new(QUERIES_MAX),
         }
     }
 
-    /// Starts the feed if necessary, and waits for its position. Returns the nodes reachable.
-    pub(super) async fn feed(self: &Arc<Self>) -> Result<Vec<NodeId>, Error> {
-        let start = || {
-            let (cluster, buckets) = (self.cluster.clone(), (0..DATABASES).map(bucket_of));
-            let (feed, reports) = Feed::start(cluster, Topic::Messages, buckets.collect());
-            tokio::spawn(forward(Arc::downgrade(self), reports));
-            Arc::new(feed)
-        };
+    /// Starts the feed if necessary, and waits until it has its starting position. Returns the
+    /// reachable nodes.
+    pub(super) async fn ensure_feed(self: &Arc<Self>) -> Result<Vec<NodeId>, Error> {
         let feed = {
             let running = &mut self.table().feed;
-            let feed = running.take().map_or_else(start, |(feed, _)| feed);
+            let feed = running
+                .take()
+                .map_or_else(|| self.start_feed(), |(feed, _)| feed);
             Arc::clone(&running.insert((feed, Instant::now())).0)
         };
         let is_positioned = timeout(WAIT_TIMEOUT, feed.positioned()).await.is_ok();
-        let nodes = Some(feed.reachable()).filter(|nodes| is_positioned && !nodes.is_empty());
-        nodes.ok_or_else(no_node)
+        let nodes = feed.reachable();
+        if !is_positioned || nodes.is_empty() {
+            return Err(no_reachable_node());
+        }
+        Ok(nodes)
+    }
+
+    fn start_feed(self: &Arc<Self>) -> Arc<Feed> {
+        let cluster = self.cluster.clone();
+        let buckets = (0..DATABASES).map(bucket_name);
+        let (feed, reports) = Feed::start(cluster, Topic::Messages, buckets.collect());
+        tokio::spawn(forward_feed_events(Arc::downgrade(self), reports));
+        Arc::new(feed)
     }
 
     /// Starts the delivery task of a tenant.
@@ -136,40 +144,43 @@ impl ChannelRegistry {
     }
 }
 
-fn database_of(bucket: &str) -> Option<u16> {
-    (0..DATABASES).find(|database| bucket_of(*database) == bucket)
+fn database_for_bucket(bucket: &str) -> Option<u16> {
+    (0..DATABASES).find(|database| bucket_name(*database) == bucket)
 }
 
-/// Responds to a question of `PUBSUB` at the node that has passed it on.
-async fn respond(
+/// Answers a `PUBSUB` query, through the node that relayed it.
+async fn answer_query(
     channels: Arc<ChannelRegistry>,
     node: NodeId,
     database: u16,
     id: u64,
-    about: SubscriptionFilter,
+    filter: SubscriptionFilter,
 ) {
     let mut budget = Budget::new(COUNTS_BYTES_MAX);
-    channels.responding.admit(0).await;
+    channels.response_throttle.admit(0).await;
     let counts = channels
         .table()
         .tenants
-        .count(database, &about, &mut budget);
-    channels.responding.charge(budget.steps_spent());
+        .count(database, &filter, &mut budget);
+    channels.response_throttle.charge(budget.steps_spent());
     let counts = counts.unwrap_or_else(|_| vec![TOO_MANY]);
-    let append = NotifyAction::Append(bucket_of(database), Notification::Counts { id, counts });
+    let append = NotifyAction::Append(bucket_name(database), Notification::Counts { id, counts });
     channels.cluster.call_node(node, append).await;
 }
 
-/// Handles the reports of a feed, until the feed or the frontend is dropped.
-async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<FeedEvent>) {
-    let (mut yield_budget, mut responses) =
-        (YieldBudget::default(), HashMap::<u16, JoinSet<()>>::new());
+/// Handles feed events until the feed or the frontend is dropped.
+async fn forward_feed_events(
+    channels: Weak<ChannelRegistry>,
+    mut reports: mpsc::Receiver<FeedEvent>,
+) {
+    let mut yield_budget = YieldBudget::default();
+    let mut responses = HashMap::<u16, JoinSet<()>>::new();
     while let Some(report) = timeout(WAIT_TIMEOUT, reports.recv()).await.transpose()
         && let Some(channels) = channels.upgrade()
     {
         match report {
             Ok(FeedEvent::Items(node, bucket, items)) => {
-                let Some(database) = database_of(&bucket) else {
+                let Some(database) = database_for_bucket(&bucket) else {
                     continue;
                 };
                 let responses = responses.entry(database).or_default();
@@ -181,7 +192,7 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
                             steps += channels.table().tenants.enqueue(database, channel, payload);
                         }
                         Notification::Query { id, about } if responses.len() < RESPONSES_MAX => {
-                            responses.spawn(respond(
+                            responses.spawn(answer_query(
                                 Arc::clone(&channels),
                                 node,
                                 database,
@@ -190,9 +201,10 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
                             ));
                         }
                         Notification::Counts { id, counts } => {
-                            // The asker may have stopped waiting.
-                            let table = channels.table();
-                            let _ = table.questions.get(&id).map(|asker| asker.send(counts));
+                            if let Some(sender) = channels.table().queries.get(&id) {
+                                // The query may have timed out.
+                                let _ = sender.send(counts);
+                            }
                         }
                         Notification::Query { .. } | Notification::Changed(_) => {}
                     }
@@ -200,13 +212,18 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
                 }
             }
             Ok(FeedEvent::Gap(bucket)) => {
-                let (table, database) = (channels.table(), database_of(&bucket));
-                let all = table.tenants.subscribers();
-                let all = all.filter(|one| database.is_some_and(|database| one.reads(database)));
-                let why = "possible message loss: node crashed or unreachable";
-                let closed = all.map(|one| one.close(Error::Unavailable, why));
-                if let subscribers @ 1.. = closed.count() {
-                    tracing::warn!(bucket, subscribers, "disconnected subscribers: {why}");
+                let table = channels.table();
+                let database = database_for_bucket(&bucket);
+                let reason = "possible message loss: node crashed or unreachable";
+                let mut subscribers: usize = 0;
+                for subscriber in table.tenants.subscribers() {
+                    if database.is_some_and(|database| subscriber.may_read(database)) {
+                        subscriber.close(Error::Unavailable, reason);
+                        subscribers += 1;
+                    }
+                }
+                if subscribers > 0 {
+                    tracing::warn!(bucket, subscribers, "disconnected subscribers: {reason}");
                 }
             }
             Ok(FeedEvent::ClusterChanged) | Err(_) => {}
@@ -219,7 +236,7 @@ async fn forward(channels: Weak<ChannelRegistry>, mut reports: mpsc::Receiver<Fe
     }
 }
 
-/// The task of a tenant.
+/// The per-tenant task that delivers queued messages to the tenant's subscribers.
 async fn deliver(channels: Weak<ChannelRegistry>, quota_key: QuotaKey, has_messages: Arc<Notify>) {
     let deliver_next = || channels.upgrade()?.table().tenants.deliver_next(&quota_key);
     loop {
@@ -232,8 +249,8 @@ async fn deliver(channels: Weak<ChannelRegistry>, quota_key: QuotaKey, has_messa
 }
 
 impl ChannelRegistry {
-    /// `PUBLISH`. `node` is where the last message of the connection went. Returns the number of
-    /// receivers at this frontend.
+    /// `PUBLISH`. Returns the number of receivers at this frontend. `node` is the node that
+    /// accepted the connection's last message.
     pub(crate) async fn publish(
         &self,
         caller: &ClientContext,
@@ -242,15 +259,16 @@ impl ChannelRegistry {
         yield_budget: &mut YieldBudget,
     ) -> Result<Reply, Error> {
         caller.check_writes()?;
-        let channel = channel_of(channel)?;
-        let database = database_in(&channel).unwrap_or(caller.database);
+        let channel = parse_channel_name(channel)?;
+        let database = keyspace_channel_database(&channel).unwrap_or(caller.database);
         if database != caller.database {
-            let mut there = caller.clone();
-            there.database = database;
-            there.check_writes()?;
+            let mut other_caller = caller.clone();
+            other_caller.database = database;
+            other_caller.check_writes()?;
         }
         // Count first, because a receiver may unsubscribe as soon as it has the message.
-        let (throttle, mut receivers) = (self.accounts.of(&caller.backend).throttle, 0);
+        let throttle = self.accounts.account_for(&caller.backend).throttle;
+        let mut receivers = 0;
         let tenants = self.table().tenants.candidates(database, &channel);
         for quota_key in tenants {
             throttle.admit(0).await;
@@ -263,21 +281,21 @@ impl ChannelRegistry {
         }
         yield_budget.spend(payload.len()).await;
         let payload = Bytes::copy_from_slice(payload);
-        let (bucket, message) = (
-            bucket_of(database),
-            Notification::Message { channel, payload },
-        );
+        let bucket = bucket_name(database);
+        let message = Notification::Message { channel, payload };
         match self.cluster.publish(node, &bucket, &message).await {
             Ok(()) => Ok(Reply::count(receivers)),
-            Err(Response::Rejected(why)) if why == Rejection::NO_NODE => Err(no_node()),
-            Err(Response::Rejected(why)) => Err(error_of_rejection(&why, false)),
+            Err(Response::Rejected(rejection)) if rejection == Rejection::NO_NODE => {
+                Err(no_reachable_node())
+            }
+            Err(Response::Rejected(rejection)) => Err(error_from_rejection(&rejection, false)),
             Err(_) => Err(Error::Unconfirmed(
                 "outcome unknown: publish not acknowledged by the node".into(),
             )),
         }
     }
 
-    /// `PUBSUB`. It shows only the names of databases that the caller may read.
+    /// `PUBSUB`. Reveals only names that belong to databases the caller may read.
     pub(crate) async fn pubsub(
         self: &Arc<Self>,
         caller: &ClientContext,
@@ -286,22 +304,29 @@ impl ChannelRegistry {
         caller.check_reads()?;
         let subcommand = arguments.option().unwrap_or_default();
         let args = arguments.rest();
-        if size_of(args) > QUERY_BYTES_MAX {
+        if command_bytes(args) > QUERY_BYTES_MAX {
             return Err(Error::OverBudget);
         }
-        let names = args.iter().map(|argument| channel_of(argument));
-        let mut names = names.collect::<Result<BTreeSet<_>, _>>()?.into_iter();
-        let about = match (&subcommand[..], args.len()) {
+        let mut names = args
+            .iter()
+            .map(|argument| parse_channel_name(argument))
+            .collect::<Result<BTreeSet<_>, _>>()?
+            .into_iter();
+        let filter = match (&subcommand[..], args.len()) {
             ("numsub", _) => SubscriptionFilter::Named(names.collect()),
             ("channels", 0 | 1) => SubscriptionFilter::Matching(names.next().unwrap_or("*".into())),
             ("numpat", 0) => SubscriptionFilter::Patterns,
             _ => return Err(Error::unknown_subcommand("PUBSUB", &subcommand)),
         };
-        let counts = self.query_databases(caller, &about).await?;
-        let count = |name| Reply::count(counts.get(name).copied().unwrap_or(0));
-        let pairs = args.iter().map(|w| [Reply::Bulk(w.clone()), count(w)]);
-        Ok(match about {
-            SubscriptionFilter::Named(_) => Reply::Array(pairs.flatten().collect()),
+        let counts = self.query_databases(caller, &filter).await?;
+        Ok(match filter {
+            SubscriptionFilter::Named(_) => {
+                let pairs = args.iter().flat_map(|name| {
+                    let count = counts.get(name).copied().unwrap_or(0);
+                    [Reply::Bulk(name.clone()), Reply::count(count)]
+                });
+                Reply::Array(pairs.collect())
+            }
             SubscriptionFilter::Matching(_) => {
                 Reply::Array(counts.into_keys().map(Reply::Bulk).collect())
             }
@@ -309,37 +334,36 @@ impl ChannelRegistry {
         })
     }
 
-    /// Asks about each database that may have the names, and adds up the counts. Each question
-    /// and its responses travel with the messages of their database, whose roles protect them.
+    /// Queries each database that may contain the names, and sums the counts. Queries and responses
+    /// are sent with their database's messages, so the same roles protect them.
     async fn query_databases(
         self: &Arc<Self>,
         caller: &ClientContext,
-        about: &SubscriptionFilter,
+        filter: &SubscriptionFilter,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
-        let mut questions = Vec::new();
-        if let SubscriptionFilter::Named(names) = about {
+        let mut queries = Vec::new();
+        if let SubscriptionFilter::Named(names) = filter {
             let mut by_database: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
             for name in names {
-                let database = database_in(name).unwrap_or(caller.database);
+                let database = keyspace_channel_database(name).unwrap_or(caller.database);
                 by_database.entry(database).or_default().push(name.clone());
             }
-            let all = by_database.into_iter();
-            questions
-                .extend(all.map(|(database, names)| (database, SubscriptionFilter::Named(names))));
+            for (database, names) in by_database {
+                queries.push((database, SubscriptionFilter::Named(names)));
+            }
         } else {
-            questions.extend((0..DATABASES).map(|database| (database, about.clone())));
+            queries.extend((0..DATABASES).map(|database| (database, filter.clone())));
         }
-        questions.retain(|(database, _)| caller.backend.allows_reads(&bucket_of(*database)));
-        let throttle = self.accounts.of(&caller.backend).throttle;
+        queries.retain(|(database, _)| caller.backend.allows_reads(&bucket_name(*database)));
+        let throttle = self.accounts.account_for(&caller.backend).throttle;
         let _own_permit = throttle.request().await;
-        let _permit = self.askers.acquire().await;
-        let asking = Vec::from_iter(
-            questions
-                .iter()
-                .map(|(n, about)| self.query_frontends(caller, *n, about)),
-        );
+        let _permit = self.query_permits.acquire().await;
+        let requests: Vec<_> = queries
+            .iter()
+            .map(|(database, filter)| self.query_frontends(caller, *database, filter))
+            .collect();
         let mut sums = BTreeMap::new();
-        for counts in join_all(asking).await {
+        for counts in join_all(requests).await {
             for (name, count) in counts? {
                 *sums.entry(name).or_default() += count;
             }
@@ -347,24 +371,27 @@ impl ChannelRegistry {
         Ok(sums)
     }
 
-    /// Asks all frontends of the cluster, including this one, and adds up their counts.
+    /// Queries all frontends in the cluster, including this one, and sums their counts.
     async fn query_frontends(
         self: &Arc<Self>,
         caller: &ClientContext,
         database: u16,
-        about: &SubscriptionFilter,
+        filter: &SubscriptionFilter,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut sums = BTreeMap::new();
-        for node in self.feed().await? {
-            let (id, about) = (random(), about.clone());
+        for node in self.ensure_feed().await? {
+            let id = random();
+            let filter = filter.clone();
             let (sender, mut responses) = mpsc::unbounded_channel();
-            self.table().questions.retain(|_, to| !to.is_closed());
-            self.table().questions.insert(id, sender);
-            let question =
-                NotifyAction::Append(bucket_of(database), Notification::Query { id, about });
-            let frontends = match self.cluster.call_node(node, question).await {
+            self.table().queries.retain(|_, sender| !sender.is_closed());
+            self.table().queries.insert(id, sender);
+            let query = NotifyAction::Append(
+                bucket_name(database),
+                Notification::Query { id, about: filter },
+            );
+            let frontends = match self.cluster.call_node(node, query).await {
                 Response::Appended(frontends) => frontends,
-                // The certificate of a gateway may allow only some databases.
+                // A gateway's certificate may be restricted to some databases.
                 Response::Rejected(Rejection::PermissionDenied(_))
                     if database != caller.database =>
                 {
@@ -372,9 +399,9 @@ impl ChannelRegistry {
                 }
                 _ => continue,
             };
-            let until = Instant::now() + COUNTS_TIME;
+            let deadline = Instant::now() + COUNTS_TIME;
             for _ in 0..frontends {
-                let counts = timeout_at(until, responses.recv()).await.ok().flatten();
+                let counts = timeout_at(deadline, responses.recv()).await.ok().flatten();
                 if counts == Some(vec![TOO_MANY]) {
                     return Err(Error::OverBudget);
                 }
@@ -384,6 +411,6 @@ impl ChannelRegistry {
             }
             return Ok(sums);
         }
-        Err(no_node())
+        Err(no_reachable_node())
     }
 }

@@ -1,7 +1,7 @@
 //! Redis pub/sub and keyspace notifications, on top of the long polls of `quorate_notify`.
 //!
-//! A message goes from `channels` through the queues of `tenants` to the output buffer of each
-//! `subscriber`. `subscriptions` has the commands that choose channels and patterns.
+//! A message passes from `channels` through the queues in `tenants` to the output buffer of each
+//! `subscriber`. `subscriptions` implements the subscribe and unsubscribe commands.
 
 pub(super) mod channels;
 mod keyspace;

@@ -1,6 +1,6 @@
 //! The bounded output buffer of a subscriber, like `client-output-buffer-limit pubsub` in Redis.
 //!
-//! *Invariant:* a sender never waits. If a message has no room, the connection is closed.
+//! *Invariant:* a sender never blocks. If a message does not fit, the subscriber is disconnected.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -15,25 +15,26 @@ use tokio::task::JoinSet;
 use crate::redis::budget::MemoryBudget;
 use crate::redis::stats::RedisStats;
 use crate::redis::store::caller::ClientContext;
-use crate::redis::store::databases::bucket_of;
+use crate::redis::store::databases::bucket_name;
 use crate::shared::notify::WatchAccount;
 use crate::shared::resource_pool::{ClientAddress, ResourcePermit};
 
-/// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
+/// A subscriber is disconnected as a slow consumer if more bytes than this are queued behind the
+/// current write.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// The memory for messages that every subscriber has.
+/// The message memory that is guaranteed to every subscriber.
 const OWN_BYTES: usize = 64 << 10;
-/// The subscribers of one tenant pay together for a payload above this size, because they share it.
+/// A larger payload is charged once per tenant, because the tenant's subscribers share it.
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
-/// A tenant's memory charge for one payload. `None` if it is over its limit.
+/// A tenant's memory charge for one payload. Holds `None` if the tenant is over its limit.
 pub(super) type PayloadPermit = OnceCell<Option<Arc<ResourcePermit>>>;
 
-/// A connection, as the senders of messages see it.
+/// The part of a subscribed connection that is shared with the tasks that deliver messages.
 pub(crate) struct Subscriber {
     stats: Arc<RedisStats>,
     client: ClientAddress,
-    /// The account of the token with which the connection has begun to subscribe.
+    /// The account of the token with which the connection first subscribed.
     pub(super) account: WatchAccount,
     /// A bit for each database that the token may read. A closed subscriber has none.
     readable: AtomicU16,
@@ -44,11 +45,11 @@ pub(crate) struct Subscriber {
     pub(crate) must_close: Notify,
 }
 
-/// Messages and confirmations, in the order in which the client gets them.
+/// Messages and subscription confirmations, in delivery order.
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(crate) pushes: Vec<Reply>,
-    /// Their part of [`Subscriber::memory`].
+    /// The bytes that `pushes` has reserved in [`Subscriber::memory`].
     pub(crate) taken_bytes: usize,
     message_bytes: usize,
     payloads: Vec<Arc<ResourcePermit>>,
@@ -84,24 +85,24 @@ impl Subscriber {
         }
     }
 
-    /// Notes which databases the caller may read. The roles of a token never change.
+    /// Caches which databases the caller may read. A token's roles never change.
     pub(super) fn authorize(&self, caller: &ClientContext) {
-        let readable = (0..DATABASES).filter(|n| caller.backend.allows_reads(&bucket_of(*n)));
+        let readable = (0..DATABASES).filter(|n| caller.backend.allows_reads(&bucket_name(*n)));
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
     }
 
-    /// Stops all messages. Returns false if they were stopped before.
+    /// Stops message delivery. Returns false if it was already stopped.
     pub(super) fn mute(&self) -> bool {
         self.readable.swap(0, Ordering::Relaxed) != 0
     }
 
-    pub(super) fn readable(&self) -> u16 {
+    pub(super) fn readable_databases(&self) -> u16 {
         self.readable.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn reads(&self, database: u16) -> bool {
-        self.readable() & (1 << database) != 0
+    pub(crate) fn may_read(&self, database: u16) -> bool {
+        self.readable_databases() & (1 << database) != 0
     }
 
     pub(crate) fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -109,9 +110,10 @@ impl Subscriber {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a list of elements. `paid_bytes` of it have their memory already.
+    /// Queues an array reply, of which `paid_bytes` have already been charged.
     pub(crate) fn push(&self, elements: Vec<Reply>, paid_bytes: usize) {
-        let (push, mut queue) = (Reply::Array(elements), self.queue());
+        let push = Reply::Array(elements);
+        let mut queue = self.queue();
         let bytes = push.size() - paid_bytes;
         if self.memory.take(bytes).is_err() {
             return self.close(Error::OutOfMemory, "client memory limit exceeded");
@@ -121,12 +123,12 @@ impl Subscriber {
         self.wakeup.notify_one();
     }
 
-    /// Closes the connection. Operators see this as a rejected `SUBSCRIBE` of this kind.
-    pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
+    /// Disconnects the subscriber, and counts this as a `SUBSCRIBE` rejected with the error `kind`.
+    pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, reason: &str) {
         if self.mute() {
-            let why = format!("disconnected subscriber {}: {why}", self.client);
+            let reason = format!("disconnected subscriber {}: {reason}", self.client);
             self.stats
-                .count_reply("subscribe", &Reply::Error(kind(why.into())));
+                .count_reply("subscribe", &Reply::Error(kind(reason.into())));
         }
         self.must_close.notify_one();
         self.wakeup.notify_one();
@@ -134,36 +136,38 @@ impl Subscriber {
 }
 
 impl Subscription {
-    /// Whether it gets a message of this database. Without a pattern, the caller has already
-    /// compared the channel.
-    pub(super) fn wants(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
-        let reads = self.subscriber.reads(database);
-        let Some(pattern) = self.pattern.as_ref().filter(|_| reads) else {
-            return reads;
+    /// Whether this subscription should receive a message. If it is not a pattern, the caller must
+    /// already have matched the channel.
+    pub(super) fn matches(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
+        if !self.subscriber.may_read(database) {
+            return false;
+        }
+        let Some(pattern) = &self.pattern else {
+            return true;
         };
         let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
         let matches = visited.and_then(|()| pattern.matches(channel, budget));
         matches.unwrap_or_else(|_| {
-            let why = "per-client pattern matching limit exceeded";
-            self.subscriber.close(Error::TooLarge, why);
+            let reason = "per-client pattern matching limit exceeded";
+            self.subscriber.close(Error::TooLarge, reason);
             false
         })
     }
 
     /// Queues a message.
     pub(crate) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &PayloadPermit) {
-        let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
+        let subscriber = &self.subscriber;
+        let mut paid_bytes = 0;
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {
             return subscriber.close(Error::OutOfMemory, "slow consumer");
         }
         queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
-        let pay = || {
-            let mut share = subscriber.account.share();
-            share.grow(payload.len()).then(|| Arc::new(share))
-        };
         if payload.len() > SMALL_PAYLOAD_BYTES
-            && let Some(share) = paid.get_or_init(pay)
+            && let Some(share) = paid.get_or_init(|| {
+                let mut share = subscriber.account.share();
+                share.grow(payload.len()).then(|| Arc::new(share))
+            })
         {
             queue.payloads.push(Arc::clone(share));
             paid_bytes = payload.len();

@@ -1,7 +1,8 @@
-//! `SUBSCRIBE`, `UNSUBSCRIBE`, and their forms for patterns.
+//! `SUBSCRIBE`, `UNSUBSCRIBE`, and their pattern variants.
 //!
-//! Confirmations go through the same queue as messages. So a client gets messages of a channel only
-//! between its two confirmations. The channels of the keyspace get their messages from watches.
+//! Confirmations share a queue with messages, so a client receives a channel's messages only
+//! between the subscribe and unsubscribe confirmations. Keyspace notification channels are fed by
+//! watches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,47 +16,48 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channels::{ChannelRegistry, WAIT_TIMEOUT, channel_of};
-use super::keyspace::{keys_of, keyspace_of};
+use super::channels::{ChannelRegistry, WAIT_TIMEOUT, parse_channel_name};
+use super::keyspace::{keyspace_channel_prefix, parse_keyspace_target};
 use super::subscriber::{PayloadPermit, Subscriber, Subscription};
 use super::tenants::{FIRST_PATTERN, SubscriptionKey, TENANT_STEPS};
 use crate::redis::store::caller::ClientContext;
-use crate::redis::store::databases::bucket_of;
-use crate::redis::store::errors::error_of_rejection;
+use crate::redis::store::databases::bucket_name;
+use crate::redis::store::errors::error_from_rejection;
 use crate::shared::access::RestrictedBackend;
 use crate::shared::notify::ReadinessCheck;
 use crate::shared::resource_pool::{ClientAddress, QuotaKey};
 
-/// The maximum number of subscriptions of a connection.
+/// The maximum number of subscriptions per connection.
 const NAMES_MAX: usize = 1 << 16;
-/// The memory for a subscription, and for each byte of a pattern.
+/// The memory charged per subscription, and per byte of a pattern.
 const NAME_BYTES: usize = 512;
 const PATTERN_FACTOR: usize = 80;
-/// The steps for handling a name or an event, and for beginning or ending a watch.
+/// The work budget charged for handling a name or an event, and for starting or stopping a watch.
 const NAME_STEPS: usize = 1 << 10;
 const WATCH_STEPS: usize = 8 << 10;
 
-/// The subscriptions of a connection. Dropping it ends them.
+/// A connection's subscriptions, which are cancelled on drop.
 pub(crate) struct Subscriptions {
     channels: Arc<ChannelRegistry>,
     pub(crate) subscriber: Arc<Subscriber>,
-    /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
+    /// Distinct from the connection id, because subscriptions are removed asynchronously after
+    /// `RESET`.
     id: i64,
-    /// Its keys in the table of the frontend, each with its number of watches.
+    /// The connection's keys in the frontend's subscription table, each with its number of watches.
     keys: BTreeMap<SubscriptionKey, usize>,
-    /// The sum of these numbers.
+    /// The total number of watches.
     watches: usize,
-    /// The new subscriptions of the command under way, by their names.
+    /// The subscriptions that the current command is adding, by name.
     pending: BTreeMap<Bytes, PendingSubscription>,
     readiness: ReadinessCheck,
-    /// The tokens that pay for the reads of its watches. `AUTH` does not change them.
+    /// The tokens that are charged for the watches' reads. A later `AUTH` does not change them.
     watch_tokens: BTreeMap<QuotaKey, RestrictedBackend>,
 }
 
 /// A subscription that is not confirmed yet, and its watches with their databases.
 type PendingSubscription = (Subscription, Vec<(u16, Watch)>);
 
-/// Waits until the subscriber may add or remove a subscription with so many watches.
+/// Waits until the subscriber's throttle admits the work for one name and `watches` watches.
 async fn admit(subscriber: &Subscriber, watches: usize) {
     let steps = NAME_STEPS + watches * WATCH_STEPS;
     subscriber.account.throttle.admit(steps).await;
@@ -68,21 +70,22 @@ async fn discard(pending: &mut BTreeMap<Bytes, PendingSubscription>) {
     }
 }
 
-/// Waits until a new watch has reported the present values.
-async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
-    let late = |_| Error::Loading("timed out initializing keyspace notifications".into());
-    let ended = |error| error_of_rejection(&Rejection::from(error), false);
+/// Skips the initial values of a new watch, until it is ready to report changes.
+async fn skip_initial_values(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
     loop {
         admit(subscriber, 0).await;
-        let event = timeout(WAIT_TIMEOUT, watch.next()).await.map_err(late)?;
-        if event.map_err(ended)? == Event::Ready {
+        let event = timeout(WAIT_TIMEOUT, watch.next())
+            .await
+            .map_err(|_| Error::Loading("timed out initializing keyspace notifications".into()))?
+            .map_err(|error| error_from_rejection(&Rejection::from(error), false))?;
+        if event == Event::Ready {
             return Ok(());
         }
     }
 }
 
 /// Turns the changes of a watch into messages for a subscription.
-async fn report(
+async fn forward_keyspace_events(
     channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
     key: SubscriptionKey,
@@ -97,11 +100,17 @@ async fn report(
             Err(error) => return subscriber.close(Error::TooLarge, &error.to_string()),
         };
         admit(&subscriber, 0).await;
-        let channel = Bytes::from([keyspace_of(database), from_text(&changed).into()].concat());
-        let mut budget = Budget::of_steps(TENANT_STEPS);
+        let channel = Bytes::from(
+            [
+                keyspace_channel_prefix(database),
+                from_text(&changed).into(),
+            ]
+            .concat(),
+        );
+        let mut budget = Budget::with_steps(TENANT_STEPS);
         let table = channels.table();
         if let Some(subscription) = table.tenants.get(&account.quota_key, &key)
-            && subscription.wants(database, &channel, &mut budget)
+            && subscription.matches(database, &channel, &mut budget)
         {
             subscription.send(&channel, &event.into(), &PayloadPermit::new());
         }
@@ -116,7 +125,7 @@ impl Subscriptions {
         client: ClientAddress,
         id: i64,
     ) -> Subscriptions {
-        let account = channels.accounts.of(&caller.backend);
+        let account = channels.accounts.account_for(&caller.backend);
         Subscriptions {
             channels: Arc::clone(channels),
             id,
@@ -136,18 +145,22 @@ impl Subscriptions {
         table.tenants.on_authorized(&self.subscriber);
     }
 
-    /// Closes a subscriber of the keyspace if it would miss changes: its node is not ready, or the
-    /// token with which it has subscribed is no longer valid.
+    /// Disconnects a keyspace subscriber that would miss changes, because its node is not ready or
+    /// the token it subscribed with is no longer valid.
     pub(crate) fn check_readiness(&mut self, caller: &ClientContext) {
         if self.watches == 0 {
             self.watch_tokens.clear();
-        } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
-            let why = "access token used to subscribe is no longer valid";
-            self.subscriber.close(Error::NoAuth, why);
+        } else if self
+            .watch_tokens
+            .values()
+            .any(|backend| backend.denied().is_some())
+        {
+            let reason = "access token used to subscribe is no longer valid";
+            self.subscriber.close(Error::NoAuth, reason);
         }
-        if let (Err(why), 1..) = (self.readiness.check(&caller.backend), self.watches) {
-            let why = format!("keyspace notifications unavailable: node is not ready: {why}");
-            self.subscriber.close(Error::Unavailable, &why);
+        if let (Err(reason), 1..) = (self.readiness.check(&caller.backend), self.watches) {
+            let reason = format!("keyspace notifications unavailable: node is not ready: {reason}");
+            self.subscriber.close(Error::Unavailable, &reason);
         }
     }
 
@@ -160,7 +173,7 @@ impl Subscriptions {
         self.subscriber.push(elements, 0);
     }
 
-    /// `SUBSCRIBE` or `PSUBSCRIBE`. After an error, the connection has none of the new names.
+    /// `SUBSCRIBE` or `PSUBSCRIBE`. On error, none of the new subscriptions is added.
     pub(crate) async fn add(
         &mut self,
         caller: &ClientContext,
@@ -168,11 +181,11 @@ impl Subscriptions {
         names: &[Bytes],
     ) -> Result<(), Error> {
         if self.keys.len() + names.len() > NAMES_MAX {
-            let why = format!("too many subscriptions (limit {NAMES_MAX} per connection)");
-            return Err(Error::TooLarge(why.into()));
+            let reason = format!("too many subscriptions (limit {NAMES_MAX} per connection)");
+            return Err(Error::TooLarge(reason.into()));
         }
         self.authorize(caller);
-        if !(0..DATABASES).any(|database| self.subscriber.reads(database)) {
+        if !(0..DATABASES).any(|database| self.subscriber.may_read(database)) {
             caller.check_reads()?;
         }
         let is_pattern = command == "psubscribe";
@@ -184,38 +197,41 @@ impl Subscriptions {
             let pending = self.pending.remove(name);
             let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
             admit(&self.subscriber, count).await;
-            // No message can come before the confirmation, because senders need this lock.
+            // Delivery needs this lock, so no message can overtake the confirmation.
             let mut table = self.channels.table();
             if let Some((mut subscription, watches)) = pending {
                 let key = (is_pattern, subscription.name.clone(), self.id);
                 for (database, watch) in watches {
-                    let (channels, subscriber) = (self.channels.clone(), self.subscriber.clone());
-                    let report = report(channels, subscriber, key.clone(), database, watch);
+                    let channels = self.channels.clone();
+                    let subscriber = self.subscriber.clone();
+                    let report =
+                        forward_keyspace_events(channels, subscriber, key.clone(), database, watch);
                     subscription.reporters.spawn(report);
                 }
                 self.watches += count;
                 self.keys.insert(key.clone(), count);
                 let quota_key = &self.subscriber.account.quota_key;
-                let spawn = |has_messages| self.channels.spawn_delivery(quota_key, has_messages);
-                table.tenants.insert(key, subscription, spawn);
+                table.tenants.insert(key, subscription, |has_messages| {
+                    self.channels.spawn_delivery(quota_key, has_messages)
+                });
             }
             self.confirm(command, Reply::Bulk(name.clone()));
         }
         Ok(())
     }
 
-    /// Fills `pending` with the names that are new. It checks and charges all of them before it
-    /// reads any key.
+    /// Adds the new names to `pending`. Validates and charges all of them before reading any key.
     async fn prepare(
         &mut self,
         caller: &ClientContext,
         names: &[Bytes],
         is_pattern: bool,
     ) -> Result<(), Error> {
-        let (subscriber, account) = (&self.subscriber, &self.subscriber.account);
+        let subscriber = &self.subscriber;
+        let account = &self.subscriber.account;
         let mut wanted: BTreeMap<Target, Vec<(Bytes, Vec<u16>)>> = BTreeMap::new();
         for name in names {
-            let name = channel_of(name)?;
+            let name = parse_channel_name(name)?;
             let bytes = NAME_BYTES + name.len() * if is_pattern { PATTERN_FACTOR } else { 1 };
             account.throttle.admit(NAME_STEPS + bytes).await;
             let key = (is_pattern, name.clone(), self.id);
@@ -224,16 +240,16 @@ impl Subscriptions {
             }
             let mut memory = account.share();
             if !memory.grow(bytes) {
-                let why = "client subscription memory limit exceeded";
-                return Err(Error::OutOfMemory(why.into()));
+                let reason = "client subscription memory limit exceeded";
+                return Err(Error::OutOfMemory(reason.into()));
             }
-            let (databases, target) = keys_of(&name, is_pattern)?.unzip();
+            let (databases, target) = parse_keyspace_target(&name, is_pattern)?.unzip();
             let mut databases = databases.unwrap_or_else(|| (0..DATABASES).collect());
-            databases.retain(|database| subscriber.reads(*database));
+            databases.retain(|database| subscriber.may_read(*database));
             let selected = databases.iter().find(|n| **n == caller.database);
             let Some(&database) = selected.or(databases.first()) else {
-                let why = "permission denied: no read access to this channel's database";
-                return Err(Error::NoPermission(why.into()));
+                let reason = "permission denied: no read access to this channel's database";
+                return Err(Error::NoPermission(reason.into()));
             };
             let pattern = is_pattern.then(|| Pattern::new(&name, &mut Budget::new(0)));
             let subscription = Subscription {
@@ -253,11 +269,11 @@ impl Subscriptions {
         for (target, names) in wanted {
             self.watch(caller, target, &names).await?;
         }
-        self.channels.feed().await.map(drop)
+        self.channels.ensure_feed().await.map(drop)
     }
 
-    /// Begins the watches of pending names in their databases. They have the same target, and
-    /// begin together so that they share their listings.
+    /// Starts the watches of pending names that have the same target. They start together so that
+    /// they can share their initial listings.
     async fn watch(
         &mut self,
         caller: &ClientContext,
@@ -265,17 +281,18 @@ impl Subscriptions {
         names: &[(Bytes, Vec<u16>)],
     ) -> Result<(), Error> {
         let ready = caller.backend.ready();
-        ready.map_err(|why| Error::Loading(why.into()))?;
+        ready.map_err(|reason| Error::Loading(reason.into()))?;
         self.watch_tokens
             .insert(caller.backend.quota_key(), caller.backend.clone());
-        let (subscriber, quotas) = (&self.subscriber, &caller.context.quotas);
+        let subscriber = &self.subscriber;
+        let quotas = &caller.context.quotas;
         let budget = || subscriber.account.budget(&caller.backend, quotas);
         for (name, databases) in names {
             admit(subscriber, databases.len()).await;
             let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
             for database in databases {
-                let (all, bucket) = (&self.channels.watches, bucket_of(*database));
-                let mut watch = all.watch(&bucket, target.clone(), budget);
+                let bucket = bucket_name(*database);
+                let mut watch = self.channels.watches.watch(&bucket, target.clone(), budget);
                 let reserved = watch.reserve();
                 reserved.map_err(|error| Error::OutOfMemory(error.to_string().into()))?;
                 watches.push((*database, watch));
@@ -284,13 +301,14 @@ impl Subscriptions {
         for (name, _) in names {
             let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
             for (_, watch) in watches {
-                skip_present(subscriber, watch).await?;
+                skip_initial_values(subscriber, watch).await?;
             }
         }
         Ok(())
     }
 
-    /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. Without names, it ends all subscriptions of its kind.
+    /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. Without names, cancels all channel or all pattern
+    /// subscriptions, respectively.
     pub(crate) async fn remove(&mut self, command: &'static str, names: &[Bytes]) {
         let is_pattern = command == "punsubscribe";
         let mut names = names.to_vec();
@@ -307,7 +325,8 @@ impl Subscriptions {
         }
         for name in names {
             let key = (is_pattern, name, self.id);
-            let (subscriber, watches) = (&self.subscriber, self.keys.remove(&key).unwrap_or(0));
+            let subscriber = &self.subscriber;
+            let watches = self.keys.remove(&key).unwrap_or(0);
             self.watches -= watches;
             unsubscribe(&self.channels, subscriber, &key);
             self.confirm(command, Reply::Bulk(key.1));
@@ -321,8 +340,8 @@ fn unsubscribe(channels: &ChannelRegistry, subscriber: &Subscriber, key: &Subscr
     table.tenants.remove(&subscriber.account.quota_key, key);
 }
 
-/// Subscriptions whose connection has ended. A task removes them in time slices. If the runtime
-/// drops this task, the rest is removed at once.
+/// The subscriptions of a closed connection, which a task removes in time slices. If the runtime
+/// drops that task, the remainder is removed immediately.
 struct ClosedSubscriptions {
     channels: Arc<ChannelRegistry>,
     subscriber: Arc<Subscriber>,
@@ -341,16 +360,16 @@ impl Drop for Subscriptions {
     fn drop(&mut self) {
         self.subscriber.mute();
         let mut pending = std::mem::take(&mut self.pending);
-        let mut ended = ClosedSubscriptions {
+        let mut closed = ClosedSubscriptions {
             channels: Arc::clone(&self.channels),
             subscriber: Arc::clone(&self.subscriber),
             keys: std::mem::take(&mut self.keys),
         };
         let removing = async move {
             discard(&mut pending).await;
-            while let Some((key, watches)) = ended.keys.pop_first() {
-                unsubscribe(&ended.channels, &ended.subscriber, &key);
-                admit(&ended.subscriber, watches).await;
+            while let Some((key, watches)) = closed.keys.pop_first() {
+                unsubscribe(&closed.channels, &closed.subscriber, &key);
+                admit(&closed.subscriber, watches).await;
             }
         };
         if let Ok(runtime) = Handle::try_current() {

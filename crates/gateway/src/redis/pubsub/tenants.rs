@@ -1,9 +1,9 @@
 //! The subscription table of a frontend, with fair queuing of messages between tenants.
 //!
-//! A *tenant* is a credential, or the address of clients without one. Each tenant has its own
-//! queue of messages, and one task that matches them and passes them to its subscribers. So a
-//! tenant with expensive subscriptions delays only its own messages. If the queues have no more
-//! room, the longest one is dropped, and its subscribers are closed.
+//! A *tenant* is a credential, or the client address if there is no credential. Each tenant has its
+//! own message queue, and one task that matches the messages and delivers them to its subscribers.
+//! A tenant with expensive subscriptions therefore delays only its own messages. When queue memory
+//! is exhausted, the longest queue is dropped and its subscribers are disconnected.
 
 use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -16,15 +16,15 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::keyspace::database_in;
+use super::keyspace::keyspace_channel_database;
 use super::subscriber::{PayloadPermit, Subscriber, Subscription};
 use crate::shared::resource_pool::{QuotaKey, ResourcePermit, ResourcePool};
 
-/// The steps for the patterns of one tenant and one message. They take about a millisecond.
+/// The work budget for matching one message against one tenant's patterns, about a millisecond.
 pub(super) const TENANT_STEPS: usize = 1 << 19;
-/// The steps for passing a message to one tenant or subscriber.
+/// The work budget charged for passing a message to one tenant or subscriber.
 const SEND_STEPS: usize = 4 * Budget::STEPS_PER_ITEM;
-/// The memory for a message without its channel and payload, and for its place in one queue.
+/// The memory charged per message in addition to its channel and payload, and per queue entry.
 const MESSAGE_BYTES: usize = 256;
 const PLACE_BYTES: usize = 16;
 
@@ -40,7 +40,7 @@ pub(super) struct TenantRegistry {
     all: HashMap<QuotaKey, Tenant>,
     /// The tenants that subscribe to each channel. `None` stands for any pattern.
     index: BTreeSet<(Option<Bytes>, QuotaKey)>,
-    /// The memory for all queues. A message counts once, because they share it.
+    /// The memory pool for all queues. A message is charged once, because the queues share it.
     memory: Arc<ResourcePool>,
 }
 
@@ -63,7 +63,7 @@ struct Message {
 }
 
 /// The channel of a subscription in [`TenantRegistry::index`].
-fn indexed(key: &SubscriptionKey) -> Option<Bytes> {
+fn index_channel(key: &SubscriptionKey) -> Option<Bytes> {
     let (is_pattern, name, _) = key;
     (!is_pattern).then(|| name.clone())
 }
@@ -81,12 +81,15 @@ impl Tenant {
         }
     }
 
-    fn reads(&self, database: u16) -> bool {
+    fn may_read(&self, database: u16) -> bool {
         self.readable & (1 << database) != 0
     }
 
-    /// The subscriptions to a channel. `None` stands for all patterns.
-    fn of(&self, channel: Option<&Bytes>) -> Range<'_, SubscriptionKey, Subscription> {
+    /// Returns the subscriptions to a channel, or all pattern subscriptions if `channel` is `None`.
+    fn subscriptions_to(
+        &self,
+        channel: Option<&Bytes>,
+    ) -> Range<'_, SubscriptionKey, Subscription> {
         let Some(name) = channel else {
             return self.subscriptions.range(FIRST_PATTERN..);
         };
@@ -94,20 +97,25 @@ impl Tenant {
         self.subscriptions.range(key(0)..=key(i64::MAX))
     }
 
-    /// The subscriptions that get a message, and the steps that the search has taken.
+    /// Returns the subscriptions that match a message, and the budget steps spent on matching.
     fn receivers(&self, database: u16, channel: &Bytes) -> (Vec<&Subscription>, usize) {
-        let (mut budget, mut found, mut steps) = (Budget::of_steps(TENANT_STEPS), Vec::new(), 0);
-        for (_, one) in self.of(Some(channel)).chain(self.of(None)) {
+        let mut budget = Budget::with_steps(TENANT_STEPS);
+        let mut found = Vec::new();
+        let mut steps = 0;
+        for (_, subscription) in self
+            .subscriptions_to(Some(channel))
+            .chain(self.subscriptions_to(None))
+        {
             steps += Budget::STEPS_PER_NAME;
-            if one.wants(database, channel, &mut budget) {
-                found.push(one);
+            if subscription.matches(database, channel, &mut budget) {
+                found.push(subscription);
             }
         }
         steps += TENANT_STEPS - budget.steps() + (1 + found.len()) * SEND_STEPS;
         (found, steps)
     }
 
-    /// Delivers the oldest message of the queue, and returns the steps for that.
+    /// Delivers the oldest queued message, and returns the budget steps spent.
     fn deliver_next(&mut self) -> Option<usize> {
         let Some(message) = self.queue.pop_front() else {
             self.queue.shrink_to_fit();
@@ -116,17 +124,19 @@ impl Tenant {
         self.queue_bytes -= message.bytes;
         let (receivers, steps) = self.receivers(message.database, &message.channel);
         let paid = PayloadPermit::new();
-        for one in receivers {
-            one.send(&message.channel, &message.payload, &paid);
+        for subscription in receivers {
+            subscription.send(&message.channel, &message.payload, &paid);
         }
         Some(steps + message.bytes)
     }
 
     fn drop_queue(&mut self) {
-        (self.queue, self.queue_bytes, self.readable) = (VecDeque::new(), 0, 0);
-        for one in self.subscriptions.values() {
-            let why = "per-client message delivery limit exceeded";
-            one.subscriber.close(Error::OutOfMemory, why);
+        self.queue = VecDeque::new();
+        self.queue_bytes = 0;
+        self.readable = 0;
+        for subscription in self.subscriptions.values() {
+            let reason = "per-client message delivery limit exceeded";
+            subscription.subscriber.close(Error::OutOfMemory, reason);
         }
     }
 }
@@ -150,11 +160,13 @@ impl TenantRegistry {
 
     /// The subscriber of each subscription.
     pub(super) fn subscribers(&self) -> impl Iterator<Item = &Subscriber> {
-        let all = self.all.values().flat_map(|one| one.subscriptions.values());
-        all.map(|one| &*one.subscriber)
+        self.all
+            .values()
+            .flat_map(|tenant| tenant.subscriptions.values())
+            .map(|subscription| &*subscription.subscriber)
     }
 
-    /// Delivers the oldest message of a tenant, and returns the steps for that.
+    /// Delivers a tenant's oldest message, and returns the budget steps spent.
     pub(super) fn deliver_next(&mut self, quota_key: &QuotaKey) -> Option<usize> {
         self.all.get_mut(quota_key)?.deliver_next()
     }
@@ -169,17 +181,20 @@ impl TenantRegistry {
     ) {
         let subscriber = &subscription.subscriber;
         let quota_key = subscriber.account.quota_key.clone();
-        self.index.insert((indexed(&key), quota_key.clone()));
-        let tenant = self.all.entry(quota_key);
-        let tenant = tenant.or_insert_with(|| Tenant::start(spawn));
-        tenant.readable |= subscriber.readable();
+        self.index.insert((index_channel(&key), quota_key.clone()));
+        let tenant = self
+            .all
+            .entry(quota_key)
+            .or_insert_with(|| Tenant::start(spawn));
+        tenant.readable |= subscriber.readable_databases();
         tenant.subscriptions.insert(key, subscription);
     }
 
-    /// A subscriber has got another token.
+    /// Extends the tenant's readable databases after a subscriber has authenticated with a new
+    /// token.
     pub(super) fn on_authorized(&mut self, subscriber: &Subscriber) {
         if let Some(tenant) = self.all.get_mut(&subscriber.account.quota_key) {
-            tenant.readable |= subscriber.readable();
+            tenant.readable |= subscriber.readable_databases();
         }
     }
 
@@ -188,53 +203,65 @@ impl TenantRegistry {
             return;
         };
         tenant.subscriptions.remove(key);
-        if tenant.of(indexed(key).as_ref()).next().is_none() {
-            self.index.remove(&(indexed(key), quota_key.clone()));
+        if tenant
+            .subscriptions_to(index_channel(key).as_ref())
+            .next()
+            .is_none()
+        {
+            self.index.remove(&(index_channel(key), quota_key.clone()));
         }
         if tenant.subscriptions.is_empty() {
             self.all.remove(quota_key);
         }
     }
 
-    /// The tenants that subscribe to a channel. `None` stands for any pattern.
-    fn of(&self, channel: Option<Bytes>) -> impl Iterator<Item = &QuotaKey> {
+    /// Returns the tenants that subscribe to a channel, or to any pattern if `channel` is `None`.
+    fn subscribed_tenants(&self, channel: Option<Bytes>) -> impl Iterator<Item = &QuotaKey> {
         let rest = self.index.range((channel.clone(), QuotaKey::Local)..);
         rest.map_while(move |(name, quota_key)| (*name == channel).then_some(quota_key))
     }
 
-    /// The tenants that may want a message.
+    /// Returns the tenants that may have a subscription that matches a message.
     pub(super) fn candidates(&self, database: u16, channel: &Bytes) -> BTreeSet<QuotaKey> {
-        let all = self.of(Some(channel.clone())).chain(self.of(None));
-        let all = all.filter(|quota_key| self.all[*quota_key].reads(database));
-        all.cloned().collect()
+        self.subscribed_tenants(Some(channel.clone()))
+            .chain(self.subscribed_tenants(None))
+            .filter(|quota_key| self.all[*quota_key].may_read(database))
+            .cloned()
+            .collect()
     }
 
-    /// How many subscriptions of a tenant get a message, and the steps for the search.
+    /// Returns how many of a tenant's subscriptions match a message, and the budget steps spent.
     pub(super) fn receivers(
         &self,
         quota_key: &QuotaKey,
-        db: u16,
+        database: u16,
         channel: &Bytes,
     ) -> (usize, usize) {
         let found = self
             .all
             .get(quota_key)
-            .map(|one| one.receivers(db, channel));
+            .map(|tenant| tenant.receivers(database, channel));
         found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
     }
 
-    /// Adds a message to the queues. Returns the steps for that.
+    /// Adds a message to the queues of all candidate tenants. Returns the budget steps spent.
     pub(super) fn enqueue(&mut self, database: u16, channel: Bytes, payload: Bytes) -> usize {
-        let payers = self.candidates(database, &channel);
-        // A client with a certificate can append any channel to the messages of its database.
-        if payers.is_empty() || database_in(&channel).is_some_and(|own| own != database) {
+        let recipients = self.candidates(database, &channel);
+        // Ignore keyspace channels of other databases: a client with a certificate can append any
+        // channel name to its own database's messages.
+        if recipients.is_empty()
+            || keyspace_channel_database(&channel).is_some_and(|named| named != database)
+        {
             return SEND_STEPS;
         }
         let bytes = MESSAGE_BYTES + channel.len() + payload.len();
         let mut memory = self.memory.share(None);
-        // A message that is larger than all the memory passes while no other one waits.
-        while !memory.grow(bytes + payers.len() * PLACE_BYTES)
-            && let Some(longest) = self.all.values_mut().max_by_key(|one| one.queue_bytes)
+        // A message larger than the whole pool is still accepted once all queues are empty.
+        while !memory.grow(bytes + recipients.len() * PLACE_BYTES)
+            && let Some(longest) = self
+                .all
+                .values_mut()
+                .max_by_key(|tenant| tenant.queue_bytes)
             && longest.queue_bytes > 0
         {
             longest.drop_queue();
@@ -246,55 +273,60 @@ impl TenantRegistry {
             bytes,
             _memory: memory,
         });
-        for quota_key in &payers {
+        for quota_key in &recipients {
             if let Some(tenant) = self.all.get_mut(quota_key) {
                 tenant.queue.push_back(Arc::clone(&message));
                 tenant.queue_bytes += bytes;
                 tenant.has_messages.notify_one();
             }
         }
-        payers.len() * SEND_STEPS
+        recipients.len() * SEND_STEPS
     }
 
-    /// Responds to a question of `PUBSUB`. All readers of the database can see the response, so it
-    /// reveals only names that belong to this database.
+    /// Answers a `PUBSUB` query. All readers of the database can see the response, so it reveals
+    /// only names that belong to this database.
     pub(super) fn count(
         &self,
         database: u16,
-        about: &SubscriptionFilter,
+        filter: &SubscriptionFilter,
         budget: &mut Budget,
     ) -> Result<SubscriberCounts, Error> {
-        let tenants = self.all.values().filter(|one| one.reads(database));
-        let (mut ranges, mut pattern) = (Vec::new(), &b"*"[..]);
-        match about {
+        let tenants = self.all.values().filter(|tenant| tenant.may_read(database));
+        let mut ranges = Vec::new();
+        let mut pattern = &b"*"[..];
+        match filter {
             SubscriptionFilter::Named(names) => {
                 for name in names {
-                    for quota_key in self.of(Some(name.clone())) {
+                    for quota_key in self.subscribed_tenants(Some(name.clone())) {
                         budget.spend_steps(Budget::STEPS_PER_ITEM)?;
-                        ranges.push(self.all[quota_key].of(Some(name)));
+                        ranges.push(self.all[quota_key].subscriptions_to(Some(name)));
                     }
                 }
             }
             SubscriptionFilter::Matching(wanted) => {
-                ranges.extend(tenants.map(|one| one.subscriptions.range(..FIRST_PATTERN)));
+                ranges.extend(tenants.map(|tenant| tenant.subscriptions.range(..FIRST_PATTERN)));
                 pattern = wanted;
             }
-            SubscriptionFilter::Patterns => ranges.extend(tenants.map(|one| one.of(None))),
+            SubscriptionFilter::Patterns => {
+                ranges.extend(tenants.map(|tenant| tenant.subscriptions_to(None)))
+            }
         }
-        let is_named = matches!(about, SubscriptionFilter::Named(_));
-        let (pattern, mut counts) = (Pattern::new(pattern, budget)?, BTreeMap::new());
-        for (_, one) in ranges.into_iter().flatten() {
+        let is_named = matches!(filter, SubscriptionFilter::Named(_));
+        let pattern = Pattern::new(pattern, budget)?;
+        let mut counts = BTreeMap::new();
+        for (_, subscription) in ranges.into_iter().flatten() {
             budget.spend_steps(Budget::STEPS_PER_NAME)?;
             // For an ordinary channel, `PUBLISH` in this database would return the same count.
-            let is_visible = one.database == database || (is_named && one.reporters.is_empty());
-            if !is_visible || !one.subscriber.reads(database) {
+            let is_visible = subscription.database == database
+                || (is_named && subscription.reporters.is_empty());
+            if !is_visible || !subscription.subscriber.may_read(database) {
                 continue;
             }
-            if let Some(count) = counts.get_mut(&one.name) {
+            if let Some(count) = counts.get_mut(&subscription.name) {
                 *count += 1;
-            } else if pattern.matches(&one.name, budget)? {
-                budget.spend_bytes(Reply::BYTES + one.name.len())?;
-                counts.insert(one.name.clone(), 1);
+            } else if pattern.matches(&subscription.name, budget)? {
+                budget.spend_bytes(Reply::BYTES + subscription.name.len())?;
+                counts.insert(subscription.name.clone(), 1);
             }
         }
         Ok(counts.into_iter().collect())

@@ -9,14 +9,14 @@ use quorate_protocol::{
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
 
 use super::client::Store;
-use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
-use super::errors::error_of;
+use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX, bucket_name};
+use super::errors::error_from_response;
 
-/// Scripts see a new `ttl` of their bucket after this time.
+/// How long a bucket's `ttl` is cached. Scripts see a changed `ttl` after at most this time.
 const TTL_AGE_MAX: Duration = Duration::from_secs(1);
 
-fn request(database: u16, action: BucketAction) -> Request {
-    let bucket = bucket_of(database);
+fn bucket_request(database: u16, action: BucketAction) -> Request {
+    let bucket = bucket_name(database);
     Request::Bucket(BucketRequest { bucket, action })
 }
 
@@ -25,63 +25,64 @@ impl Store {
         &self.caller.context.databases.is_created[usize::from(self.caller.database)]
     }
 
-    /// The next write checks again whether the bucket exists.
+    /// Invalidates the cached flag, so that the next write checks again whether the bucket exists.
     pub(super) fn forget_bucket(&self) {
         self.is_created().store(false, Ordering::Relaxed);
     }
 
     async fn send_request(&self, action: BucketAction) -> Response {
-        self.call(request(self.caller.database, action)).await
+        self.call(bucket_request(self.caller.database, action))
+            .await
     }
 
-    /// The generation of the bucket, also if it was not created yet.
+    /// Returns the bucket's generation, even if the bucket has not been created yet.
     pub(crate) async fn generation(&self) -> Result<u32, Error> {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) => Ok(bucket.generation),
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         }
     }
 
-    /// Checks that the keys of a hash tag may be read one by one, which is not linearizable.
+    /// Checks that a multi-key read may be split into single-key reads, which is not linearizable.
     pub(super) async fn check_split_reads(&self) -> Result<(), Error> {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) if bucket.consistency == Consistency::Linearizable => {
-                let why = "linearizable multi-key reads require a gateway certificate with the \
+                let reason = "linearizable multi-key reads require a gateway certificate with the \
                            write role; read one key per command";
-                Err(Error::NoPermission(why.into()))
+                Err(Error::NoPermission(reason.into()))
             }
             Response::Bucket(_) => Ok(()),
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         }
     }
 
-    /// The time to live that the bucket gives to new values, in milliseconds.
+    /// Returns the bucket's default time to live for new values, in milliseconds.
     pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
-        let known = &self.caller.context.databases.ttls[usize::from(self.caller.database)];
-        if let Some((ttl_ms, _)) = known
+        let cached = &self.caller.context.databases.ttls[usize::from(self.caller.database)];
+        if let Some((ttl_ms, _)) = cached
             .lock()
             .await
-            .filter(|(_, at)| at.elapsed() < TTL_AGE_MAX)
+            .filter(|(_, fetched_at)| fetched_at.elapsed() < TTL_AGE_MAX)
         {
             return Ok(ttl_ms);
         }
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) => {
-                *known.lock().await = Some((bucket.ttl_ms, Instant::now()));
+                *cached.lock().await = Some((bucket.ttl_ms, Instant::now()));
                 Ok(bucket.ttl_ms)
             }
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         }
     }
 
-    /// The error for a database whose bucket is not for Redis clients.
+    /// Returns the error for a database whose bucket is not of kind `redis`.
     pub(super) fn kind_mismatch(&self) -> Error {
-        let why = format!(
+        let reason = format!(
             "wrong bucket kind: '{}' is not a Redis bucket; SELECT another database or drop the \
              bucket",
             self.caller.bucket()
         );
-        Error::Unavailable(why.into())
+        Error::Unavailable(reason.into())
     }
 
     /// Creates the bucket for this database, unless it exists.
@@ -94,71 +95,73 @@ impl Store {
     }
 
     async fn find_or_create_bucket(&self) -> Result<(), Error> {
-        let (bucket, kind) = (self.caller.bucket(), BucketKind::Redis);
+        let bucket = self.caller.bucket();
+        let kind = BucketKind::Redis;
         match self.send_request(BucketAction::Show).await {
-            Response::Bucket(shown) if !shown.accepts_writes => {
-                let why = format!(
+            Response::Bucket(info) if !info.accepts_writes => {
+                let reason = format!(
                     "bucket not found: '{bucket}' (dropped, or auto_create_buckets is false); \
                      run `quorate bucket create {bucket} --kind redis`"
                 );
-                return Err(Error::Unavailable(why.into()));
+                return Err(Error::Unavailable(reason.into()));
             }
-            Response::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            Response::Bucket(info) if info.kind == kind.name() => return Ok(()),
             _ => {}
         }
-        let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
-        // An application begins with many connections.
+        let still_creating =
+            || Error::Loading(format!("bucket '{bucket}' is being created").into());
+        // Serialize creation, because an application often opens many connections at startup.
         let creating = self.caller.context.databases.creating.lock();
-        let _guard = tokio::time::timeout(BUCKET_MAX, creating)
+        let _guard = tokio::time::timeout(BUCKET_WAIT_MAX, creating)
             .await
-            .map_err(|_| not_yet())?;
+            .map_err(|_| still_creating())?;
         // An earlier holder of the lock may have created the bucket. A lookup by each waiter in
         // turn would form a lock convoy.
         if self.is_created().load(Ordering::Relaxed) {
             return Ok(());
         }
-        let until = Instant::now() + BUCKET_MAX;
+        let deadline = Instant::now() + BUCKET_WAIT_MAX;
         let response = loop {
             let mut response = self.send_request(BucketAction::Show).await;
-            if matches!(&response, Response::Bucket(shown) if !shown.has_fixed_kind()) {
+            if matches!(&response, Response::Bucket(info) if !info.has_fixed_kind()) {
                 // This node may have missed an explicit creation, which must take precedence.
                 response = self.send_request(BucketAction::AutoCreateDatabase).await;
             }
             match response {
-                // If another node creates the bucket at the same time, neither of them knows
-                // whether it has succeeded. A moment later, the bucket exists. Also, the nodes may
-                // have just started, and not be connected yet.
+                // Retry: if two nodes create the bucket concurrently, neither knows whether it
+                // succeeded, but the bucket exists shortly afterwards. The nodes may also have just
+                // started and not be connected yet.
                 Response::QuorumTimeout(_)
                 | Response::Rejected(
                     Rejection::ConditionFailed(_) | Rejection::Unavailable { .. },
-                ) if Instant::now() < until => {
-                    tokio::time::sleep(BUCKET_PAUSE).await;
+                ) if Instant::now() < deadline => {
+                    tokio::time::sleep(BUCKET_RETRY_DELAY).await;
                 }
                 response => break response,
             }
         };
         Err(match response {
-            Response::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            Response::Bucket(info) if info.kind == kind.name() => return Ok(()),
             Response::Bucket(_) => self.kind_mismatch(),
-            Response::QuorumTimeout(_) => not_yet(),
+            Response::QuorumTimeout(_) => still_creating(),
             Response::Rejected(Rejection::Unavailable { .. }) => {
-                let why = format!(
+                let reason = format!(
                     "cannot create bucket '{bucket}': all regions must be reachable; retry later"
                 );
-                Error::NoReplicas(why.into())
+                Error::NoReplicas(reason.into())
             }
-            Response::Rejected(Rejection::PermissionDenied(why)) => {
-                let why = format!(
-                    "failed to auto-create bucket '{bucket}': {why}; run `quorate bucket create \
+            Response::Rejected(Rejection::PermissionDenied(reason)) => {
+                let reason = format!(
+                    "failed to auto-create bucket '{bucket}': {reason}; run `quorate bucket create \
                      {bucket} --kind redis`"
                 );
-                Error::NoPermission(why.into())
+                Error::NoPermission(reason.into())
             }
-            response => error_of(response, true),
+            response => error_from_response(response, true),
         })
     }
 
-    /// `FLUSHDB`, or `FLUSHALL` with `all`.
+    /// `FLUSHDB`, or `FLUSHALL` if `all` is set.
     pub(crate) async fn flush(
         &self,
         mut arguments: Arguments<'_>,
@@ -169,35 +172,39 @@ impl Store {
         {
             return Err(Error::SYNTAX);
         }
-        let own = self.caller.database;
-        let databases = if all { 0..DATABASES } else { own..own + 1 };
-        let clears = databases.map(|database| request(database, BucketAction::Clear));
+        let selected = self.caller.database;
+        let databases = if all {
+            0..DATABASES
+        } else {
+            selected..selected + 1
+        };
+        let clears = databases.map(|database| bucket_request(database, BucketAction::Clear));
         clears
             .clone()
             .try_for_each(|clear| self.caller.check(&clear))?;
-        let mut emptied = 0;
+        let mut flushed = 0;
         for clear in clears {
             let error = match self.call(clear).await {
                 Response::Bucket(_) => {
-                    emptied += 1;
+                    flushed += 1;
                     continue;
                 }
-                // The bucket is created with the first write.
+                // The bucket does not exist until the first write.
                 Response::Rejected(Rejection::NotFound(_)) => continue,
                 Response::Rejected(Rejection::Unavailable {
                     needed, responded, ..
                 }) => {
-                    let why = format!(
+                    let reason = format!(
                         "cannot flush the database: {needed} nodes required, {responded} \
                          reachable; check `quorate status`"
                     );
-                    Error::NoReplicas(why.into())
+                    Error::NoReplicas(reason.into())
                 }
-                response => error_of(response, true),
+                response => error_from_response(response, true),
             };
-            let why = format!("flush incomplete ({emptied} databases flushed): {error}");
-            return Err(if emptied > 0 {
-                Error::Unconfirmed(why.into())
+            let reason = format!("flush incomplete ({flushed} databases flushed): {error}");
+            return Err(if flushed > 0 {
+                Error::Unconfirmed(reason.into())
             } else {
                 error
             });
@@ -205,19 +212,19 @@ impl Store {
         Ok(Reply::ok())
     }
 
-    /// `WAIT`: how many other replicas have confirmed the writes of this client. Each write has
-    /// already waited for the bucket's `w`.
-    pub(crate) async fn replication_mismatch(&self) -> Result<Reply, Error> {
+    /// `WAIT`: returns how many other replicas have acknowledged this client's writes. Does not
+    /// block, because each write has already waited for the bucket's `w`.
+    pub(crate) async fn acknowledged_replicas(&self) -> Result<Reply, Error> {
         match self.send_request(BucketAction::Show).await {
             Response::Bucket(bucket) => {
-                let copies = match bucket.w.parse() {
+                let acks = match bucket.w.parse() {
                     Ok(Quorum::Count(count)) => count,
                     Ok(Quorum::All) => bucket.n,
                     _ => bucket.n / 2 + 1,
                 };
-                Ok(Reply::Int(i64::from(copies.min(bucket.n)) - 1))
+                Ok(Reply::Int(i64::from(acks.min(bucket.n)) - 1))
             }
-            response => Err(error_of(response, false)),
+            response => Err(error_from_response(response, false)),
         }
     }
 }

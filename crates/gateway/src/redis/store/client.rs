@@ -1,5 +1,5 @@
-//! Sends store requests with backpressure: a semaphore bounds the requests in flight, and a large
-//! response needs its memory in advance.
+//! Sends store requests with backpressure: a semaphore bounds the requests in flight, and memory
+//! for large responses is reserved in advance.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -11,40 +11,43 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::caller::ClientContext;
-use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
-use super::errors::error_of_rejection;
+use super::databases::{BUCKET_RETRY_DELAY, BUCKET_WAIT_MAX};
+use super::errors::error_from_rejection;
 use super::response_memory::ResponseMemory;
 use crate::shared::access::RestrictedBackend;
 
-/// The time for one request of the store. Some clients send a command again if they have no reply
-/// after 5 s. So a command that has waited this long must not run later.
+/// The store request timeout. Some clients resend a command after 5 s without a reply, so a command
+/// that has waited this long must not run later.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The store, for a caller that has a permit. The permit is for one request at a time.
+/// A caller's handle to the store. It holds a permit for one request at a time.
 pub(crate) struct Store {
     pub(crate) caller: Arc<ClientContext>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// The time of day, in milliseconds since the Unix epoch.
+/// Returns the wall-clock time, in milliseconds since the Unix epoch.
 pub(super) fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| now.as_millis() as u64)
 }
 
-/// A random number, which need not be secret.
+/// Returns a random number that is not cryptographically secure.
 pub(crate) fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 
 impl ClientContext {
     /// Waits for a permit to use the store.
-    pub(crate) async fn enter(self: &Arc<Self>) -> Result<Store, Error> {
-        self.enter_before(Instant::now() + TIMEOUT).await
+    pub(crate) async fn acquire_store(self: &Arc<Self>) -> Result<Store, Error> {
+        self.acquire_store_before(Instant::now() + TIMEOUT).await
     }
 
-    /// Like [`ClientContext::enter`], but waits only until this time.
-    pub(crate) async fn enter_before(self: &Arc<Self>, deadline: Instant) -> Result<Store, Error> {
+    /// Like [`ClientContext::acquire_store`], but with an explicit deadline.
+    pub(crate) async fn acquire_store_before(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<Store, Error> {
         let permits = || Arc::clone(&self.context.permits);
         let waiting = async {
             let _gate = self.gate.lock().await;
@@ -59,50 +62,52 @@ impl ClientContext {
         };
         Ok(Store {
             caller: Arc::clone(self),
-            _permit: permit.ok_or_else(|| error_of_rejection(&Rejection::Overloaded, false))?,
+            _permit: permit.ok_or_else(|| error_from_rejection(&Rejection::Overloaded, false))?,
         })
     }
 }
 
 impl Store {
     pub(crate) async fn call(&self, request: Request) -> Response {
-        Store::call_through(&self.caller.backend, request).await
+        Store::call_backend(&self.caller.backend, request).await
     }
 
-    async fn call_through(backend: &RestrictedBackend, request: Request) -> Response {
+    async fn call_backend(backend: &RestrictedBackend, request: Request) -> Response {
         let header = Header {
             timeout_ms: TIMEOUT.as_millis() as u32,
             ..Header::default()
         };
-        let until = Instant::now() + BUCKET_MAX;
+        let deadline = Instant::now() + BUCKET_WAIT_MAX;
         loop {
             let response = backend.call(header.clone(), request.clone()).await;
-            // Another client has just created the bucket, and a node does not know it yet.
-            let is_early = matches!(response, Response::Rejected(Rejection::BucketChanged(_)));
-            if !is_early || Instant::now() > until {
-                // Redis replies have no place for a fencing token.
+            // Another client has just created the bucket, and some node does not know about it yet.
+            let is_bucket_stale =
+                matches!(response, Response::Rejected(Rejection::BucketChanged(_)));
+            if !is_bucket_stale || Instant::now() > deadline {
+                // Redis replies cannot carry a fencing token.
                 return response.split_token().0;
             }
-            tokio::time::sleep(BUCKET_PAUSE).await;
+            tokio::time::sleep(BUCKET_RETRY_DELAY).await;
         }
     }
 
-    /// Sends a request whose response may be large. The store rejects it if the response needs more
-    /// memory than the frontend has taken. `request` builds it with these options.
-    pub(super) async fn call_with_reservation(
+    /// Sends a request whose response may be large. If the store rejects it because the response
+    /// exceeds the reserved memory, grows the reservation and retries. `request` builds the request
+    /// from the given options.
+    pub(super) async fn call_with_response_memory(
         backend: &RestrictedBackend,
         mut options: Options,
         memory: &mut ResponseMemory<'_>,
         request: impl Fn(Options) -> Request,
     ) -> Result<Response, Error> {
         loop {
-            let room = memory.bytes_max();
-            options.response_bytes_max = Some(room);
-            match Store::call_through(backend, request(options)).await {
+            let reserved_bytes = memory.bytes_max();
+            options.response_bytes_max = Some(reserved_bytes);
+            match Store::call_backend(backend, request(options)).await {
                 Response::Rejected(Rejection::TooLarge { size, limit })
-                    if limit == u64::from(room) =>
+                    if limit == u64::from(reserved_bytes) =>
                 {
-                    // The value may grow in the meantime.
+                    // Leave headroom, because the value may grow before the retry.
                     memory.grow(u32::try_from(size + size / 8).unwrap_or(u32::MAX))?;
                 }
                 response => return Ok(response),

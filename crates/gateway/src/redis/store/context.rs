@@ -11,8 +11,8 @@ use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
 use crate::shared::quotas::Quotas;
 
-/// How many requests of a frontend the store handles at the same time. With more, it would reject
-/// some.
+/// The maximum number of store requests in flight per frontend. With more, the store would reject
+/// some as overloaded.
 const REQUESTS_MAX: usize = 1_024;
 
 /// State shared by the store requests of all connections.
@@ -21,7 +21,7 @@ pub(crate) struct StoreContext {
     pub(crate) rules: AccessRules,
     pub(crate) limits: Limits,
     pub(crate) quotas: Arc<Quotas>,
-    /// A permit for each request that the store handles. Clients wait if none is free.
+    /// One permit per store request in flight. Clients wait if none is available.
     pub(super) permits: Arc<Semaphore>,
     pub(super) databases: DatabaseCache,
     pub(crate) stats: Arc<RedisStats>,

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use quorate_redis::DATABASES;
 use tokio::sync::Mutex;
 
-/// How long a request waits until all nodes know a new bucket.
-pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
-/// The pause before the frontend asks again whether a bucket exists.
-pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
+/// How long a request retries while a new bucket propagates to all nodes.
+pub(super) const BUCKET_WAIT_MAX: Duration = Duration::from_secs(3);
+/// The delay between those retries.
+pub(super) const BUCKET_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A frontend's cached bucket state.
 #[derive(Default)]
@@ -22,10 +22,10 @@ pub(super) struct DatabaseCache {
     pub(super) creating: Mutex<()>,
 }
 
-/// A time to live in milliseconds, and when the frontend asked for it.
+/// A bucket's time to live in milliseconds, and when it was fetched.
 type KnownTtl = (Option<u64>, Instant);
 
-/// The name of the bucket for a number of `SELECT`.
-pub(crate) fn bucket_of(database: u16) -> String {
+/// Returns the name of the bucket that stores a numbered Redis database.
+pub(crate) fn bucket_name(database: u16) -> String {
     format!("redis-{database}")
 }

@@ -5,12 +5,12 @@ use quorate_protocol::{
 };
 use quorate_redis::Error;
 
-/// Whether a write may have been made, and the node that would confirm it was lost.
-pub(super) fn is_lost(response: &Response) -> bool {
-    let is_lost = |missed: &QuorumTimeout| {
-        missed.may_have_written && missed.cause() == QuorumFailureCause::NodeLost
+/// Whether a write's outcome is unknown because the node that would have confirmed it was lost.
+pub(super) fn is_node_lost(response: &Response) -> bool {
+    let Response::QuorumTimeout(missed) = response else {
+        return false;
     };
-    matches!(response, Response::QuorumTimeout(missed) if is_lost(missed))
+    missed.may_have_written && missed.cause() == QuorumFailureCause::NodeLost
 }
 
 /// Whether a request with fewer keys or commands may be accepted.
@@ -23,32 +23,32 @@ pub(crate) fn is_too_large(rejection: &Rejection) -> bool {
 }
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
-pub(crate) fn too_large_together(rejection: &Rejection) -> Error {
-    let why = format!("transaction not applied: {rejection}");
-    Error::TooLarge(why.into())
+pub(crate) fn transaction_rejected_as_too_large(rejection: &Rejection) -> Error {
+    let message = format!("transaction not applied: {rejection}");
+    Error::TooLarge(message.into())
 }
 
 /// The error for a transaction or a script whose commands do not fit into one request.
-pub(crate) fn too_much() -> Error {
-    let why =
+pub(crate) fn transaction_too_large() -> Error {
+    let message =
         "transaction not applied: size or complexity limit exceeded; use smaller transactions";
-    Error::TooLarge(why.into())
+    Error::TooLarge(message.into())
 }
 
-/// The error for a response without a result.
-pub(crate) fn error_of(response: Response, is_write: bool) -> Error {
+/// Converts an unsuccessful or unexpected response to a Redis error.
+pub(crate) fn error_from_response(response: Response, is_write: bool) -> Error {
     match response {
-        Response::Rejected(rejection) => error_of_rejection(&rejection, is_write),
-        Response::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
+        Response::Rejected(rejection) => error_from_rejection(&rejection, is_write),
+        Response::QuorumTimeout(missed) => error_from_quorum_timeout(&missed, is_write),
         other => {
-            let why = format!("unexpected response: {}", other.name());
-            Error::Unconfirmed(why.into())
+            let message = format!("unexpected response: {}", other.name());
+            Error::Unconfirmed(message.into())
         }
     }
 }
 
 /// The error for a request that has missed its quorum.
-fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
+fn error_from_quorum_timeout(missed: &QuorumTimeout, is_write: bool) -> Error {
     let hint = missed.default_hint();
     if !missed.may_have_written || !is_write {
         Error::Loading(with_hint(missed, hint).into())
@@ -61,8 +61,8 @@ fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
     }
 }
 
-/// The error for a request that has changed nothing.
-pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error {
+/// Converts a rejection, which guarantees that nothing was changed, to a Redis error.
+pub(crate) fn error_from_rejection(rejection: &Rejection, is_write: bool) -> Error {
     let hint = match rejection {
         // No Redis command creates a database.
         Rejection::NotFound(MissingResource::Bucket(name, _)) => Some(format!(
@@ -71,7 +71,7 @@ pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error
         Rejection::DiskFull { .. } => Some("free space with DEL or add nodes".to_owned()),
         other => other.default_hint().map(str::to_owned),
     };
-    let why = with_hint(rejection, hint);
+    let message = with_hint(rejection, hint);
     let kind = match rejection {
         Rejection::Unavailable { .. } if is_write => Error::NoReplicas,
         Rejection::NoReplicas(_) => Error::NoReplicas,
@@ -79,9 +79,9 @@ pub(crate) fn error_of_rejection(rejection: &Rejection, is_write: bool) -> Error
         Rejection::PermissionDenied(_) => Error::NoPermission,
         rejection if is_too_large(rejection) => Error::TooLarge,
         Rejection::Malformed(_) => Error::Invalid,
-        // A client may repeat the command. Some do so after this code.
+        // The command is safe to retry, and some clients retry automatically on `LOADING`.
         rejection if rejection.may_succeed_elsewhere() => Error::Loading,
         _ => Error::Unavailable,
     };
-    kind(why.into())
+    kind(message.into())
 }

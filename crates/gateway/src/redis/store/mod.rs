@@ -1,7 +1,7 @@
 //! Store client of the Redis frontend.
 //!
-//! A `caller` takes a permit from the shared `context`, and gets a `client`. `buckets`, `keys` and
-//! `commands` have the operations of this client. The other modules do no I/O.
+//! A `caller` acquires a permit from the shared `context` to obtain a `client`. `buckets`, `keys`
+//! and `commands` implement the client's operations. The other modules do no I/O.
 
 mod buckets;
 pub(super) mod caller;

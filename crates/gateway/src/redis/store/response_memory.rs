@@ -7,7 +7,7 @@ use quorate_redis::{Error, KeyCommand};
 
 use crate::redis::budget::{MemoryBudget, SMALL_REPLY_BYTES};
 
-/// The memory for a response that belongs to each request permit, in bytes.
+/// The response memory that is included in each store permit, in bytes.
 const PERMIT_BYTES: usize = 256 << 10;
 /// The memory that a pop reserves before its reply size is known, in bytes.
 const POP_BYTES: usize = 16 << 10;
@@ -24,7 +24,7 @@ pub(super) fn is_pop(command: &KeyCommand) -> bool {
     }
 }
 
-/// The size limit of the replies, in bytes, if the request is a Redis write that includes a pop.
+/// Returns the reply size limit in bytes, if the request is a Redis write that includes a pop.
 /// A node must reserve this much before it runs the request, because a dropped reply loses data.
 #[must_use]
 pub fn pop_reply_bytes_max(request: &Request) -> Option<usize> {
@@ -57,13 +57,14 @@ pub(super) struct ResponseMemory<'a> {
     bytes_max: usize,
     /// The part of `bytes_max` that is charged to the budget.
     reserved_bytes: usize,
-    /// Whether `bytes_max` relies on the permit, which ends before the replies are sent.
+    /// Whether `bytes_max` relies on the store permit, which is released before the replies are
+    /// sent.
     uses_permit: bool,
 }
 
 impl<'a> ResponseMemory<'a> {
-    /// Starts with the memory of the request permit, and reserves nothing.
-    pub(super) fn of_permit(budget: &'a MemoryBudget) -> Self {
+    /// Uses the memory included in the store permit, without reserving any more.
+    pub(super) fn from_permit(budget: &'a MemoryBudget) -> Self {
         ResponseMemory {
             budget,
             bytes_max: PERMIT_BYTES,
@@ -72,8 +73,9 @@ impl<'a> ResponseMemory<'a> {
         }
     }
 
-    /// Memory for replies that must not be dropped: [`ResponseMemory::keep`] cannot fail. It works
-    /// without free memory, because each command has already paid for a small reply.
+    /// Reserves memory for replies that must not be dropped, so that [`ResponseMemory::keep`]
+    /// cannot fail. This succeeds even if the pool is exhausted, because each command has already
+    /// been charged for a small reply.
     pub(super) fn guaranteed(budget: &'a MemoryBudget, replies: usize) -> Self {
         let reserved_bytes = budget.take(POP_BYTES).map_or(0, |()| POP_BYTES);
         ResponseMemory {
@@ -96,7 +98,9 @@ impl<'a> ResponseMemory<'a> {
     pub(super) fn grow(&mut self, bytes: u32) -> Result<(), Error> {
         let bytes = self.bytes_max.max(bytes as usize);
         self.budget.take(bytes - self.reserved_bytes)?;
-        (self.bytes_max, self.reserved_bytes, self.uses_permit) = (bytes, bytes, false);
+        self.bytes_max = bytes;
+        self.reserved_bytes = bytes;
+        self.uses_permit = false;
         Ok(())
     }
 

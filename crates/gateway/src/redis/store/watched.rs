@@ -22,7 +22,7 @@ pub(crate) struct Watch {
     pub(crate) generation: u32,
     /// When the first `WATCH` began.
     since: Instant,
-    /// Whether a transaction has found another version of a key.
+    /// Whether a transaction has seen a different version of a watched key.
     has_changed: Arc<AtomicBool>,
     /// Whether a `WATCH` has failed. Some clients continue with `MULTI` and would treat the
     /// transaction as successful.
@@ -36,7 +36,7 @@ fn digest_of(context: &[u8]) -> u64 {
 }
 
 impl Watch {
-    /// A watch for the hash tag of this key, still without keys.
+    /// Creates an empty watch for the hash tag of `key`.
     pub(crate) fn new(database: u16, key: &[u8]) -> Watch {
         Watch {
             database,
@@ -54,7 +54,7 @@ impl Watch {
         self.contexts.keys()
     }
 
-    /// Its memory, in bytes.
+    /// Returns the memory used by the watch, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let strings = self
             .keys()
@@ -66,14 +66,18 @@ impl Watch {
                 .sum::<usize>()
     }
 
-    /// For each key, the command that rejects a write if the version vector has grown, or if the
-    /// database was emptied.
+    /// Returns one condition per key, which rejects a write if the key's version vector has
+    /// advanced or the database was flushed.
     pub(crate) fn conditions(&self) -> Vec<(&Bytes, KeyCommand)> {
         let age_ms = self.since.elapsed().as_millis() as u64;
-        let condition = |vector| KeyCommand::if_version(vector, age_ms, self.generation);
-        let vectors = self.vectors.iter();
-        vectors
-            .map(|(key, vector)| (key, condition(vector.clone())))
+        self.vectors
+            .iter()
+            .map(|(key, vector)| {
+                (
+                    key,
+                    KeyCommand::if_version(vector.clone(), age_ms, self.generation),
+                )
+            })
             .collect()
     }
 
@@ -87,21 +91,21 @@ impl Watch {
         Some(*self.contexts.get(key)? == digest_of(context))
     }
 
-    /// Records the context of a key, unless it has one.
+    /// Records a key's context, unless one is already recorded.
     pub(crate) fn add_context(&mut self, key: &[u8], context: &[u8]) {
-        // The key may be a part of a large buffer.
+        // Copy the key, because it may pin a large receive buffer.
         let key = Bytes::copy_from_slice(key);
         self.contexts.entry(key).or_insert(digest_of(context));
     }
 
-    /// Records the version vector of a key, unless it has one.
+    /// Records a key's version vector, unless one is already recorded.
     pub(crate) fn add_vector(&mut self, key: &[u8], vector: Bytes) {
         let key = Bytes::copy_from_slice(key);
         self.vectors.entry(key).or_insert(vector);
     }
 
     /// Records the result of a comparison. Returns whether any comparison has found a change.
-    pub(crate) fn note_change(&self, differs: bool) -> bool {
+    pub(crate) fn record_comparison(&self, differs: bool) -> bool {
         self.has_changed.fetch_or(differs, Ordering::Relaxed) || differs
     }
 }

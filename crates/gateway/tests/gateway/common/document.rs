@@ -87,8 +87,10 @@ impl Document {
 
     /// The most specific path of the document that fits.
     fn template(&self, path: &str) -> Option<&String> {
-        let templates = self.0["paths"].as_object().unwrap().keys();
-        templates
+        self.0["paths"]
+            .as_object()
+            .unwrap()
+            .keys()
             .filter(|template| fits(template, path))
             .max_by_key(|template| template.len())
     }

@@ -243,7 +243,8 @@ pub(crate) fn explanation() -> Explanation {
 
 impl State {
     fn write(&mut self, write: KeyWrite, options: Options) -> Result<KeyResponse, Rejection> {
-        let (bucket, key) = (write.bucket, write.key);
+        let bucket = write.bucket;
+        let key = write.key;
         // Tests of counters, sets and maps check only the request, or set the response themselves.
         let done = |context| Ok(KeyResponse::Written { context });
         if let Action::Change(_) = write.action {
@@ -287,8 +288,11 @@ impl State {
             Request::Write(write) => {
                 let before = self.keys.clone();
                 let options = write.options;
-                let responses = write.keys.into_iter().map(|key| self.write(key, options));
-                let responses = responses.collect::<Result<_, _>>();
+                let responses = write
+                    .keys
+                    .into_iter()
+                    .map(|key| self.write(key, options))
+                    .collect::<Result<_, _>>();
                 responses
                     .map(Response::Keys)
                     .inspect_err(|_| self.keys = before)
@@ -320,9 +324,13 @@ impl State {
                     .map(|((_, key), _)| key.clone())
                     .collect();
                 let next = keys.next().and_then(|_| found.last().cloned());
-                let contents = found.iter().filter(|_| list.values).map(content);
+                let contents = if list.values {
+                    found.iter().map(content).collect()
+                } else {
+                    Vec::new()
+                };
                 Ok(Response::Listed(Listing {
-                    contents: contents.collect(),
+                    contents,
                     keys: found,
                     next,
                     ..Listing::default()
@@ -391,8 +399,10 @@ impl Backend for Store {
             tokio::task::yield_now().await;
             let mut state = self.state();
             state.calls.push((header, request.clone()));
-            let late = state.scripted_after.clone();
-            let late = late.filter(|(calls, _)| state.calls.len() > *calls);
+            let late = state
+                .scripted_after
+                .clone()
+                .filter(|(calls, _)| state.calls.len() > *calls);
             match late
                 .map(|(_, response)| response)
                 .or(state.scripted.clone())
@@ -454,7 +464,8 @@ impl TestGateway {
 
     /// Sends a request, and compares the response with the OpenAPI document.
     pub(crate) async fn send(&self, request: HttpRequest<Body>) -> Reply {
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();

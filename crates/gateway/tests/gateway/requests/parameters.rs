@@ -261,7 +261,8 @@ async fn request_ids() {
     let http = TestGateway::new();
     let given = http.get_with(KEY, ("quorate-request-id", "mine-1")).await;
     assert_eq!(given.header("quorate-request-id"), "mine-1");
-    let (first, second) = (http.get(KEY).await, http.get("/nowhere").await);
+    let first = http.get(KEY).await;
+    let second = http.get("/nowhere").await;
     assert_ne!(
         first.header("quorate-request-id"),
         second.header("quorate-request-id")

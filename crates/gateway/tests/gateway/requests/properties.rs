@@ -27,10 +27,8 @@ proptest! {
         ],
         bucket in "\\PC{1,30}",
     ) {
-        let (b, k) = (
-            utf8_percent_encode(&bucket, NON_ALPHANUMERIC).to_string(),
-            utf8_percent_encode(&key, NON_ALPHANUMERIC).to_string(),
-        );
+        let b = utf8_percent_encode(&bucket, NON_ALPHANUMERIC).to_string();
+        let k = utf8_percent_encode(&key, NON_ALPHANUMERIC).to_string();
         block_on(async {
             let http = TestGateway::new();
             for k in [

@@ -125,10 +125,8 @@ async fn head_is_get_without_the_body() {
 
     for (status, value) in [(200, "one"), (300, "two")] {
         http.put(KEY, value).await.is(204);
-        let (head, get) = (
-            http.send_request("HEAD", KEY, &[], "").await,
-            http.get(KEY).await,
-        );
+        let head = http.send_request("HEAD", KEY, &[], "").await;
+        let get = http.get(KEY).await;
         head.is(status);
         get.is(status);
         assert!(head.body.is_empty());

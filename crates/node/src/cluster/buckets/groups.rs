@@ -1,4 +1,4 @@
-//! Groups buckets by their availability, for the status.
+//! Groups buckets with the same availability, for the status report.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use quorate_protocol::{BucketGroup, BucketQuorums, RESERVED_PREFIX};
 use super::{BucketCatalog, BucketPolicy, NAMED_MAX};
 
 impl BucketCatalog {
-    /// The buckets of clients, grouped by keyspace and default quorums. The group of implicit
-    /// buckets is always among them.
+    /// Returns the user buckets, grouped by keyspace and default quorums. Always includes the group
+    /// for implicit buckets.
     pub(crate) fn groups(&self) -> Vec<BucketGroup> {
         let mut groups = BTreeMap::new();
         let implicit = empty_group(&self.implicit);

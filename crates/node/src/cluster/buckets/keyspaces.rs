@@ -1,8 +1,8 @@
-//! Keyspaces, as keyspaces are in Cassandra: which set a new bucket gets, and which changes of a
-//! set its buckets allow.
+//! Keyspaces, as in Cassandra: assigns new buckets to a keyspace, and validates keyspace
+//! alterations against the existing buckets.
 //!
-//! The entry of a bucket has the *initial* replication of its set, because that gives the set's id.
-//! The layouts have the present one. Users see and give only the present one.
+//! A bucket's entry stores the *initial* replication of its keyspace, which determines the keyspace
+//! id. The layouts store the current replication, the only one that users see and specify.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use super::BucketCatalog;
 use crate::cluster::layouts::LayoutView;
 use crate::kinds::{DATABASE_KIND, is_database_name};
 
-/// The keyspace that a client asks for. What the client has not given may have any value.
+/// The keyspace properties that a client requests. An unspecified property matches any value.
 struct KeyspaceSelector<'a> {
     name: Option<&'a str>,
     n: Option<u8>,
@@ -28,105 +28,124 @@ struct KeyspaceSelector<'a> {
 
 impl<'a> KeyspaceSelector<'a> {
     fn new(changes: &'a PropertyChanges, consistency: Consistency) -> Self {
-        let sorted = |regions: &Vec<String>| Vec::from_iter(BTreeSet::from_iter(regions.clone()));
         KeyspaceSelector {
             name: changes.keyspace.as_deref(),
             n: changes.n,
-            regions: changes.regions.as_ref().map(sorted).map(Some),
+            regions: changes.regions.as_ref().map(|regions| {
+                let distinct: BTreeSet<String> = regions.iter().cloned().collect();
+                Some(distinct.into_iter().collect())
+            }),
             consistency,
         }
     }
 
-    /// Whether a set has the wanted replication in a layout.
-    fn is_met_by(&self, keyspace: &Keyspace, layout: &Layout) -> bool {
-        let present = layout.replication(keyspace);
+    /// Whether `keyspace` has the requested replication in `layout`.
+    fn matches(&self, keyspace: &Keyspace, layout: &Layout) -> bool {
+        let replication = layout.replication(keyspace);
         keyspace.is_linearizable == self.consistency.is_linearizable()
-            && self.n.is_none_or(|n| n == present.n)
-            && self.regions.as_ref().is_none_or(|r| *r == present.regions)
+            && self.n.is_none_or(|n| n == replication.n)
+            && self
+                .regions
+                .as_ref()
+                .is_none_or(|r| *r == replication.regions)
     }
 
-    /// Whether a set has it in all live layouts. So no write goes to a region that is leaving.
-    fn is_met_always_by(&self, keyspace: &Keyspace, layouts: &LayoutView) -> bool {
+    /// Whether `keyspace` matches in all live layouts, so that no write goes to a departing region.
+    fn matches_in_all_layouts(&self, keyspace: &Keyspace, layouts: &LayoutView) -> bool {
         layouts
-            .writing()
-            .all(|layout| self.is_met_by(keyspace, layout))
+            .live_layouts()
+            .all(|layout| self.matches(keyspace, layout))
     }
 }
 
 impl BucketCatalog {
-    /// The keyspace of buckets that no client has created.
+    /// The keyspace of implicitly created buckets.
     pub(crate) fn default_keyspace(&self) -> &Keyspace {
         self.implicit.placement.keyspace()
     }
 
-    /// The name by which operators know a keyspace.
+    /// Returns the operator-facing name of a keyspace.
     pub(crate) fn keyspace_name(&self, keyspace: &Keyspace) -> String {
         keyspace.display_name(self.defaults.n)
     }
 
-    /// The keyspaces that have buckets, with `default` and that of the cluster's own bucket.
+    /// Returns the keyspaces that have buckets, plus `default` and the cluster bucket's keyspace.
     pub(crate) fn named_keyspaces(&self) -> Vec<NamedKeyspace> {
         let in_use = self.placements_in_use().chain([&self.own.placement]);
-        let named = in_use.map(|placement| NamedKeyspace {
-            name: self.keyspace_name(placement.keyspace()),
-            keyspace: placement.keyspace().clone(),
-        });
-        Vec::from_iter(BTreeSet::from_iter(named))
+        let named: BTreeSet<_> = in_use
+            .map(|placement| NamedKeyspace {
+                name: self.keyspace_name(placement.keyspace()),
+                keyspace: placement.keyspace().clone(),
+            })
+            .collect();
+        named.into_iter().collect()
     }
 
-    /// Chooses the keyspace of a new bucket: an existing set with the wanted replication, or
-    /// else a new one. What the client has not given is as in the set `default`.
+    /// Chooses the keyspace for a new bucket: an existing one with the requested replication, or
+    /// else a new one. Unspecified properties are taken from the `default` keyspace.
     pub(super) fn choose_keyspace(
         &self,
         action: &BucketAction,
         changes: &PropertyChanges,
         layouts: &LayoutView,
     ) -> Result<Keyspace, Rejection> {
-        let mut wanted = KeyspaceSelector::new(changes, changes.consistency.unwrap_or_default());
-        let is_linearizable = wanted.consistency.is_linearizable();
+        let mut selector = KeyspaceSelector::new(changes, changes.consistency.unwrap_or_default());
+        let is_linearizable = selector.consistency.is_linearizable();
         let existing = self.named_keyspaces();
-        if let Some(name) = wanted.name {
-            let named = existing.iter().filter(|one| one.name == name);
-            let keyspaces = Vec::from_iter(named.map(|one| &one.keyspace));
+        if let Some(name) = selector.name {
+            let keyspaces: Vec<_> = existing
+                .iter()
+                .filter(|named| named.name == name)
+                .map(|named| &named.keyspace)
+                .collect();
             if !keyspaces.is_empty() && !name.starts_with(RESERVED_PREFIX) {
-                return join_named_keyspace(name, &keyspaces, action, wanted, layouts);
+                return join_named_keyspace(name, &keyspaces, action, selector, layouts);
             }
             check_new_name(name)?;
-        } else if wanted.is_met_always_by(self.default_keyspace(), layouts) {
+        } else if selector.matches_in_all_layouts(self.default_keyspace(), layouts) {
             return Ok(self.default_keyspace().clone());
         }
 
         let default = layouts.newest().replication(self.default_keyspace());
-        // With named regions, the creation of a linearizable bucket needs all nodes (rule L1).
+        // Creating a linearizable bucket with named regions requires all nodes (rule L1).
         let own_region = is_linearizable.then(|| vec![self.own_region(layouts)]);
-        let n = *wanted.n.get_or_insert(default.n);
-        let regions = wanted.regions.get_or_insert(own_region.or(default.regions));
-        let new =
-            Keyspace::new(n, regions.clone()).and_then(|keyspace| keyspace.named(wanted.name));
-        let mut new = new.map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
+        let n = *selector.n.get_or_insert(default.n);
+        let regions = selector
+            .regions
+            .get_or_insert(own_region.or(default.regions));
+        let mut new = Keyspace::new(n, regions.clone())
+            .and_then(|keyspace| keyspace.named(selector.name))
+            .map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
         new.is_linearizable = is_linearizable;
-        let is_shared = |keyspace: &&Keyspace| {
-            keyspace.name == new.name && wanted.is_met_always_by(keyspace, layouts)
-        };
-        if let Some(shared) = existing.iter().map(|one| &one.keyspace).find(is_shared) {
+        let shared = existing
+            .iter()
+            .map(|named| &named.keyspace)
+            .find(|keyspace| {
+                keyspace.name == new.name && selector.matches_in_all_layouts(keyspace, layouts)
+            });
+        if let Some(shared) = shared {
             return Ok(shared.clone());
         }
-        // The set with this initial replication may have been altered since.
-        while !wanted.is_met_always_by(&new, layouts) {
+        // A keyspace with this initial replication may already exist, and have been altered.
+        while !selector.matches_in_all_layouts(&new, layouts) {
             new.salt += 1;
         }
         Ok(new)
     }
 
-    /// Rejects a new name for a keyspace if a credential is limited to some buckets, because
-    /// all clients share these names.
-    pub(crate) fn check_may_name(&self, keyspace: &str, by: &[Principal]) -> Result<(), Rejection> {
-        let is_limited = by.iter().any(Principal::is_limited);
+    /// Rejects a new keyspace name if any credential is limited to specific buckets, because all
+    /// clients share the keyspace names.
+    pub(crate) fn check_may_create_keyspace(
+        &self,
+        keyspace: &str,
+        principals: &[Principal],
+    ) -> Result<(), Rejection> {
+        let is_limited = principals.iter().any(Principal::is_limited);
         if !is_limited
             || self
                 .named_keyspaces()
                 .iter()
-                .any(|one| one.name == keyspace)
+                .any(|named| named.name == keyspace)
         {
             return Ok(());
         }
@@ -136,7 +155,8 @@ impl BucketCatalog {
         )))
     }
 
-    /// The region of this node. A node that is leaving the cluster gives the oldest remaining one.
+    /// Returns this node's region, or the oldest remaining region if the node is leaving the
+    /// cluster.
     fn own_region(&self, layouts: &LayoutView) -> String {
         let newest = layouts.newest();
         let own = newest.node(self.me).map(|node| &node.region);
@@ -144,28 +164,26 @@ impl BucketCatalog {
         region.cloned().unwrap_or_default()
     }
 
-    /// Rejects a change of an existing bucket that asks for another keyspace or replication.
+    /// Rejects a bucket update that requests a different keyspace or replication.
     pub(super) fn check_same_keyspace(
         &self,
         bucket: &str,
-        now: &Properties,
+        current: &Properties,
         changes: &PropertyChanges,
         layouts: &LayoutView,
     ) -> Result<(), Rejection> {
         let keyspace = self.resolve(bucket).1.placement.keyspace().clone();
-        let (wanted, name) = (
-            KeyspaceSelector::new(changes, now.consistency),
-            self.keyspace_name(&keyspace),
-        );
-        if wanted.name.is_some_and(|wanted| wanted != name) {
+        let selector = KeyspaceSelector::new(changes, current.consistency);
+        let name = self.keyspace_name(&keyspace);
+        if selector.name.is_some_and(|requested| requested != name) {
             return Err(Rejection::Conflict(format!(
                 "cannot move bucket '{bucket}' out of keyspace '{name}'; export it and import \
                  it into a new bucket"
             )));
         }
         if layouts
-            .writing()
-            .any(|one| wanted.is_met_by(&keyspace, one))
+            .live_layouts()
+            .any(|layout| selector.matches(&keyspace, layout))
         {
             return Ok(());
         }
@@ -180,7 +198,7 @@ impl BucketCatalog {
     }
 
     /// The error for a creation that would change how the existing keys of a bucket are stored.
-    pub(crate) fn not_empty(&self, proposed: &BucketEntry) -> Rejection {
+    pub(crate) fn not_empty_error(&self, proposed: &BucketEntry) -> Rejection {
         let name = &proposed.name;
         let facts = format!("bucket '{name}' is not empty");
         if is_database_name(name) {
@@ -204,17 +222,18 @@ impl BucketCatalog {
         ))
     }
 
-    /// Checks the alterations of the next layout against the buckets.
+    /// Validates the next layout's keyspace alterations against the existing buckets.
     ///
     /// # Errors
-    /// A rejection, if a set is unknown, or if a bucket has a quorum that could never be met.
+    /// Fails if a keyspace is unknown, or if a bucket's quorum could never be met.
     pub(crate) fn check_alterations(
         &self,
         apply: &ApplyLayoutRequest,
         next: &Layout,
     ) -> Result<(), Rejection> {
         for ReplicationChange { keyspace, .. } in &apply.alterations {
-            let (id, name) = (keyspace.id(), self.keyspace_name(keyspace));
+            let id = keyspace.id();
+            let name = self.keyspace_name(keyspace);
             if self.placement(id).is_none() {
                 return Err(Rejection::NotFound(MissingResource::Keyspace(name)));
             }
@@ -258,56 +277,67 @@ fn check_new_name(name: &str) -> Result<(), Rejection> {
     )))
 }
 
-/// Chooses among the existing sets with a name. There are several only if they were created at the
-/// same time with different properties.
+/// Chooses among the existing keyspaces called `name`. There are several only if they were created
+/// concurrently with different properties.
 fn join_named_keyspace(
     name: &str,
     keyspaces: &[&Keyspace],
     action: &BucketAction,
-    mut wanted: KeyspaceSelector<'_>,
+    mut selector: KeyspaceSelector<'_>,
     layouts: &LayoutView,
 ) -> Result<Keyspace, Rejection> {
-    // The set may have been altered since a backup. It must only have gained no region.
-    let mut allowed = None;
+    // A restore accepts a keyspace that was altered since the backup, unless it has gained a
+    // region.
+    let mut allowed_regions = None;
     if matches!(action, BucketAction::Restore(_)) {
-        (wanted.n, allowed) = (None, wanted.regions.take().flatten());
+        selector.n = None;
+        allowed_regions = selector.regions.take().flatten();
     }
-    let is_allowed = |keyspace: &Keyspace, layout: &Layout| {
-        let present = layout.replication(keyspace);
-        let mut with_copies = layout.regions().filter(|region| present.covers(region));
-        (allowed.as_ref()).is_none_or(|all| with_copies.all(|r| all.iter().any(|a| a == r)))
+    let uses_allowed_regions = |keyspace: &Keyspace, layout: &Layout| {
+        let Some(allowed) = &allowed_regions else {
+            return true;
+        };
+        let replication = layout.replication(keyspace);
+        layout
+            .regions()
+            .filter(|region| replication.covers(region))
+            .all(|region| allowed.iter().any(|name| name == region))
     };
-    let fits = |keyspace: &&&Keyspace| {
-        wanted.is_met_always_by(keyspace, layouts)
-            && layouts.writing().all(|l| is_allowed(keyspace, l))
-    };
-    if let Some(keyspace) = keyspaces.iter().find(fits) {
+    let matching = keyspaces.iter().find(|keyspace| {
+        selector.matches_in_all_layouts(keyspace, layouts)
+            && layouts
+                .live_layouts()
+                .all(|layout| uses_allowed_regions(keyspace, layout))
+    });
+    if let Some(keyspace) = matching {
         return Ok((*keyspace).clone());
     }
-    let why = if keyspaces[0].is_linearizable != wanted.consistency.is_linearizable() {
-        let has = if keyspaces[0].is_linearizable {
+    let reason = if keyspaces[0].is_linearizable != selector.consistency.is_linearizable() {
+        let actual = if keyspaces[0].is_linearizable {
             Consistency::Linearizable
         } else {
             Consistency::Eventual
         };
-        format!("has consistency={has}; use the same consistency")
-    } else if wanted.is_met_by(keyspaces[0], layouts.newest())
-        && is_allowed(keyspaces[0], layouts.newest())
+        format!("has consistency={actual}; use the same consistency")
+    } else if selector.matches(keyspaces[0], layouts.newest())
+        && uses_allowed_regions(keyspaces[0], layouts.newest())
     {
         "is being altered; retry when the layout change is complete".to_owned()
     } else {
-        let has = replication_text(keyspaces[0], layouts);
-        format!("has {has}; omit n and regions")
+        let actual = replication_text(keyspaces[0], layouts);
+        format!("has {actual}; omit n and regions")
     };
     Err(Rejection::Conflict(format!(
-        "keyspace conflict: '{name}' {why}"
+        "keyspace conflict: '{name}' {reason}"
     )))
 }
 
-/// The replication of a set in the latest layout, such as `n=3 in eu, us`.
+/// Formats a keyspace's replication in the newest layout, such as `n=3 in eu, us`.
 fn replication_text(keyspace: &Keyspace, layouts: &LayoutView) -> String {
-    let present = layouts.newest().replication(keyspace);
-    let regions = present.regions.map(|regions| regions.join(", "));
-    let regions = regions.as_deref().unwrap_or("all regions");
-    format!("n={} in {regions}", present.n)
+    let replication = layouts.newest().replication(keyspace);
+    let regions = match &replication.regions {
+        Some(regions) => regions.join(", "),
+        None => "all regions".to_owned(),
+    };
+    format!("n={} in {regions}", replication.n)
 }

@@ -2,29 +2,29 @@
 //! one incarnation of a bucket, and each drop begins a new one. A *keyspace* is a group of
 //! buckets that have the same replicas (see [`keyspaces`]).
 //!
-//! Every node has the whole table. Nodes merge entries into it (see [`BucketEntry::join`]).
-//! Entries come from changes that this node or another one makes, and from comparing tables. Two
-//! nodes compare their tables whenever they connect, and from time to time.
+//! Every node stores the whole table, and merges entries into it (see [`BucketEntry::join`]).
+//! Entries come from schema changes on any node, and from table comparisons, which two nodes run on
+//! every connect and periodically.
 //!
 //! A client may write to a bucket that no client has created. The bucket then has the default
-//! properties, and the first write adds its entry. Records contain only a hash of the bucket's
-//! name, so no listing of the buckets, and no backup, could find them without this entry.
+//! properties, and the first write adds its entry. Records contain only a hash of the bucket name,
+//! so bucket listings and backups could not find them without this entry.
 //!
-//! *Invariant:* one generation of a bucket has one keyspace, one kind and one separator for
-//! partition keys. If a bucket is created with others than the defaults, it begins a new
-//! generation. So no bucket id ever stands for records on two keyspaces (rule R6), of two kinds,
-//! or in partitions that were chosen by two rules.
+//! *Invariant:* each generation of a bucket has exactly one keyspace, kind and partition key
+//! separator. Creating a bucket with non-default values for these begins a new generation. A bucket
+//! id therefore never covers records in two keyspaces (rule R6), of two kinds, or under two
+//! partitioning rules.
 //!
 //! *Invariant (R11):* a replica that knows a later generation of a bucket rejects requests for an
-//! earlier one, and returns the bucket's entry. A drop is acknowledged only when so many replicas
-//! of each partition know it that every quorum includes one of them. So no coordinator can reach a
-//! quorum for the dropped generation any more, however long it was away. The same holds for every
-//! other change that begins a generation, and for all changes in later generations than the first.
+//! earlier one, and returns the bucket's entry. A drop is acknowledged only once enough replicas of
+//! each partition know it to intersect every quorum. No coordinator can then reach a quorum for the
+//! dropped generation, however long it was disconnected. The same holds for every other change that
+//! begins a generation, and for all changes after the first generation.
 //!
 //! *Invariant:* a replica accepts a *proposed* entry that begins a generation only if it does not
-//! know that generation or a later one. Suppose that few nodes have heard of a drop. Without this
-//! rule, a second drop could begin the same generation. Data that was put after the first drop
-//! would then still be there after the second.
+//! know that generation or a later one. Otherwise, after a drop that reached only a few nodes, a
+//! second drop could begin the same generation, and data written between the two drops would
+//! survive the second.
 //!
 //! *Invariant:* only a drop discards data. See [`superseded`] for generations that end otherwise.
 //!
@@ -55,36 +55,36 @@ use crate::config::{BucketDefaults, Config};
 use crate::kinds::{kind_supporting, rules_of};
 use crate::small_map::SmallMap;
 
-/// The maximum number of buckets that a status or a rejection names for one reason.
+/// The maximum number of bucket names that a status report or rejection lists per reason.
 const NAMED_MAX: usize = 16;
 
 /// The properties of a bucket, as they apply to a request.
 #[derive(Clone, Debug)]
 pub(crate) struct BucketPolicy {
-    /// The kind of its values.
+    /// The bucket's value type.
     pub(crate) kind: BucketKind,
-    /// The node requirements of this kind.
+    /// What this kind requires of the node.
     pub(crate) values: KindProperties,
-    /// The replicas of its keys.
+    /// The replica placement of the bucket's keyspace.
     pub(crate) placement: Arc<Placement>,
-    /// The quorums of requests that do not give any.
+    /// The quorums for requests that specify none.
     pub(crate) defaults: BucketDefaults,
     /// The maximum number of siblings after a put.
     pub(crate) max_siblings: usize,
-    /// The ttl of values whose put does not give one, in milliseconds.
+    /// The default TTL for puts that specify none, in milliseconds.
     pub(crate) ttl_ms: Option<u64>,
-    /// Whether the table says that clients use the bucket ([`BucketEntry::is_in_use`]).
+    /// Whether the table marks the bucket as in use ([`BucketEntry::is_in_use`]).
     pub(crate) is_in_use: bool,
-    /// Whether it was created explicitly, or may be created automatically.
+    /// Whether the bucket was created explicitly, or may be created automatically.
     pub(crate) accepts_writes: bool,
-    /// Which of its keys are stored together.
+    /// The rule for storing related keys in the same partition.
     pub(crate) grouping: KeyGrouping,
-    /// Whether conditions hold within a region, and not in the whole cluster.
+    /// Whether write conditions are enforced per region instead of cluster-wide.
     pub(crate) local_conditions: bool,
 }
 
 impl BucketPolicy {
-    /// How its values behave.
+    /// Returns the value semantics of the bucket's kind.
     pub(crate) fn rules(&self) -> &'static dyn ValueSemantics {
         rules_of(self.kind)
     }
@@ -118,10 +118,11 @@ impl BucketPolicy {
     }
 }
 
-/// Whether conditions hold within a region.
-fn has_local_conditions(given: &Properties) -> bool {
-    let is_local = given.local_conditions || rules_of(given.kind).properties().is_exclusive;
-    is_local && !given.consistency.is_linearizable()
+/// Whether write conditions are enforced per region instead of cluster-wide.
+fn has_local_conditions(properties: &Properties) -> bool {
+    let is_local =
+        properties.local_conditions || rules_of(properties.kind).properties().is_exclusive;
+    is_local && !properties.consistency.is_linearizable()
 }
 
 /// Whether clients may write to a bucket. The cluster's own bucket is never created explicitly.
@@ -153,11 +154,8 @@ struct CatalogEntry {
 /// The latest known generation of a bucket.
 #[derive(Debug)]
 struct LatestGeneration {
-    /// The bucket id of the generation.
     id: BucketId,
-    /// The bucket's name.
     name: String,
-    /// The keyspace of its keys.
     keyspace: KeyspaceId,
     is_in_use: bool,
     /// All generations before this one are dropped.
@@ -171,19 +169,19 @@ pub(crate) struct BucketCatalog {
     max_siblings: usize,
     /// The properties of buckets that are not in the table.
     implicit: Arc<BucketPolicy>,
-    /// The same for the cluster's own bucket. It has its own keyspace, because `default` may
-    /// leave a region.
+    /// Like `implicit`, for the cluster's internal bucket. That bucket has a separate keyspace,
+    /// because `default` may be removed from a region.
     own: Arc<BucketPolicy>,
     known: BTreeMap<String, CatalogEntry>,
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
     /// first generation.
     latest: BTreeMap<BucketId, LatestGeneration>,
-    /// The superseded generations. Their entries have the names that operators use for them.
+    /// The superseded generations. Their entries carry the operator-facing names.
     superseded: BTreeMap<BucketId, CatalogEntry>,
-    /// The replicas of every partition, for `default` and for each keyspace in the table.
+    /// The replica placement of `default` and of each keyspace in the table.
     placements: SmallMap<KeyspaceId, Arc<Placement>>,
-    /// For each keyspace that clients have added to `placements`, the first bucket with which
-    /// this node has seen it. That bucket pays for the set, also after its drop.
+    /// For each client-created keyspace in `placements`, the first bucket that this node saw in it.
+    /// The keyspace counts against that bucket's quota, even after the bucket is dropped.
     keyspace_creators: Vec<String>,
     digest: u128,
 }
@@ -192,16 +190,17 @@ impl BucketCatalog {
     /// Creates the table with the `stored` entries.
     ///
     /// # Errors
-    /// A message, if the default keyspace or an entry is invalid.
+    /// Fails if the default keyspace or an entry is invalid.
     pub(crate) fn load(
         config: &Config,
         layouts: &LayoutView,
         stored: Vec<BucketEntry>,
     ) -> Result<Self, String> {
-        let policy_of = |bucket: &str| -> Result<Arc<BucketPolicy>, String> {
+        let implicit_policy = |bucket: &str| -> Result<Arc<BucketPolicy>, String> {
             let entry = BucketEntry::implicit(bucket);
-            let keyspace = entry.keyspace(config.defaults.n);
-            let keyspace = keyspace.map_err(|e| e.to_string())?;
+            let keyspace = entry
+                .keyspace(config.defaults.n)
+                .map_err(|e| e.to_string())?;
             Ok(Arc::new(BucketPolicy {
                 kind: BucketKind::default(),
                 values: rules_of(BucketKind::default()).properties(),
@@ -215,14 +214,14 @@ impl BucketCatalog {
                 local_conditions: false,
             }))
         };
-        let implicit = policy_of("")?;
+        let implicit = implicit_policy("")?;
         let placement = implicit.placement.clone();
         let mut buckets = BucketCatalog {
             me: config.me,
             defaults: config.defaults.clone(),
             max_siblings: config.limits.max_siblings,
             implicit,
-            own: policy_of(CLUSTER_BUCKET)?,
+            own: implicit_policy(CLUSTER_BUCKET)?,
             known: BTreeMap::new(),
             latest: BTreeMap::new(),
             superseded: BTreeMap::new(),
@@ -231,14 +230,16 @@ impl BucketCatalog {
             digest: 0,
         };
         for entry in stored {
-            buckets.set(entry, layouts)?;
+            buckets.insert_entry(entry, layouts)?;
         }
-        let entries = buckets.known.values();
-        buckets.digest = entries.fold(0, |all, known| all ^ part(&known.entry));
+        buckets.digest = buckets
+            .known
+            .values()
+            .fold(0, |digest, known| digest ^ entry_digest(&known.entry));
         Ok(buckets)
     }
 
-    /// The current id of a bucket, and the properties that apply to a request.
+    /// Returns a bucket's current id and policy.
     pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<BucketPolicy>) {
         match self.by_name(name) {
             Some(known) => (known.id, known.policy.clone()),
@@ -247,8 +248,7 @@ impl BucketCatalog {
         }
     }
 
-    /// The table's entry for a bucket. If there is none, returns the entry of a bucket that was
-    /// never created.
+    /// Returns a bucket's entry, or an implicit entry if the table has none.
     pub(crate) fn entry(&self, name: &str) -> BucketEntry {
         match self.by_name(name) {
             Some(known) => known.entry.clone(),
@@ -270,17 +270,17 @@ impl BucketCatalog {
     /// Like [`BucketCatalog::reject_stale`], but accepts superseded generations.
     pub(crate) fn reject_dropped(&self, id: BucketId, keyspace: KeyspaceId) -> Option<Rejection> {
         match self.superseded.get(&id) {
-            Some(kept) if kept.policy.placement.keyspace_id() == keyspace => None,
+            Some(retained) if retained.policy.placement.keyspace_id() == keyspace => None,
             _ => self.reject_stale(id, keyspace),
         }
     }
 
-    /// Whether this generation of a bucket is over, so that its data may be deleted.
-    pub(crate) fn is_over(&self, id: BucketId, keyspace: KeyspaceId) -> bool {
+    /// Whether this bucket generation has been dropped, so that its data may be deleted.
+    pub(crate) fn is_generation_dropped(&self, id: BucketId, keyspace: KeyspaceId) -> bool {
         self.reject_dropped(id, keyspace).is_some()
     }
 
-    /// Whether this node has not heard of this generation, nor of its drop.
+    /// Whether this node knows neither this generation nor its drop.
     pub(crate) fn is_unknown_generation(&self, id: BucketId) -> bool {
         let Some(latest) = self.latest.get(&id.with_generation(0)) else {
             return id.generation() > 0;
@@ -290,9 +290,9 @@ impl BucketCatalog {
             && !self.superseded.contains_key(&id)
     }
 
-    /// Whether this node may store records of this generation: its table has the name that belongs
-    /// to them.
-    pub(crate) fn is_named(&self, id: BucketId) -> bool {
+    /// Whether the table has the bucket name for this generation, which the node requires before it
+    /// stores the generation's records.
+    pub(crate) fn has_name_for(&self, id: BucketId) -> bool {
         let known = self.latest.get(&id.with_generation(0));
         known.is_some_and(|latest| {
             if latest.id == id {
@@ -303,33 +303,33 @@ impl BucketCatalog {
         })
     }
 
-    /// Returns this node's entry if the proposed one is too late. There are four cases:
+    /// Returns the local entry if it makes the proposed one obsolete. There are four cases:
     /// - The proposer does not know that the bucket was created explicitly.
-    /// - The proposal would create a bucket that this node knows as created.
+    /// - The proposal would create a bucket that already exists on this node.
     /// - The proposal would begin a generation, and this node already knows that one or a later
     ///   one.
-    /// - The proposal is no later version than this node's entry, which may have been acknowledged
-    ///   to a client.
-    pub(crate) fn too_late(&self, proposed: &BucketEntry) -> Option<BucketEntry> {
-        let now = self.entry(&proposed.name);
-        if now.is_explicit && !proposed.is_explicit {
-            return Some(now);
+    /// - The proposal is not newer than the local entry, which may have been acknowledged to a
+    ///   client.
+    pub(crate) fn conflicting_entry(&self, proposed: &BucketEntry) -> Option<BucketEntry> {
+        let current = self.entry(&proposed.name);
+        if current.is_explicit && !proposed.is_explicit {
+            return Some(current);
         }
         let creates = proposed.version == 0 && proposed.superseded.is_some();
         // An explicit creation supersedes an automatic one.
-        let exists = now.properties.is_some() && now.is_explicit == proposed.is_explicit;
-        if creates && exists && now.generation >= proposed.dropped_before() {
-            return Some(now);
+        let exists = current.properties.is_some() && current.is_explicit == proposed.is_explicit;
+        if creates && exists && current.generation >= proposed.dropped_before() {
+            return Some(current);
         }
-        if !now.is_same_version(proposed)
-            && (now.generation, now.version) >= (proposed.generation, proposed.version)
+        if !current.is_same_version(proposed)
+            && (current.generation, current.version) >= (proposed.generation, proposed.version)
         {
-            return Some(now);
+            return Some(current);
         }
-        (proposed.version == 0 && proposed.generation <= now.generation).then_some(now)
+        (proposed.version == 0 && proposed.generation <= current.generation).then_some(current)
     }
 
-    /// The replicas for a keyspace, if the table has it. The set of the cluster's own bucket is
+    /// Returns the placement of a keyspace, if the table has it. The cluster bucket's keyspace is
     /// always known, because nodes read that bucket before its first write.
     pub(crate) fn placement(&self, keyspace: KeyspaceId) -> Option<&Arc<Placement>> {
         let own = &self.own.placement;
@@ -337,36 +337,42 @@ impl BucketCatalog {
         known.or_else(|| (own.keyspace_id() == keyspace).then_some(own))
     }
 
-    /// The replicas for each keyspace in the table.
+    /// Returns the placement of every keyspace in the table.
     pub(crate) fn placements(&self) -> impl Iterator<Item = &Arc<Placement>> {
         self.placements.values()
     }
 
-    /// The replicas for each keyspace that keys can have: the default one, and those of the
-    /// buckets that exist. Unlike [`BucketCatalog::placements`], this leaves out the keyspaces of
-    /// dropped buckets.
+    /// Returns the placements of the default keyspace and of all keyspaces with existing buckets.
+    /// Unlike [`BucketCatalog::placements`], this omits keyspaces whose buckets were all dropped.
     pub(crate) fn placements_in_use(&self) -> impl Iterator<Item = &Arc<Placement>> {
-        let policies = self.kept().map(|known| &known.policy);
-        let keyspaces = policies
+        let policies = self.retained_generations().map(|known| &known.policy);
+        let keyspaces: BTreeSet<KeyspaceId> = policies
             .chain([&self.implicit])
-            .map(|p| p.placement.keyspace_id());
-        let keyspaces: BTreeSet<KeyspaceId> = keyspaces.collect();
+            .map(|p| p.placement.keyspace_id())
+            .collect();
         keyspaces
             .into_iter()
             .filter_map(|keyspace| self.placements.get(&keyspace))
     }
 
-    /// The names of the first few buckets whose placement is wanted. The set `default` stands for
-    /// its future buckets, because each creation of a bucket reads that set.
-    pub(crate) fn names_where(&self, is_wanted: impl Fn(&Placement) -> bool) -> Vec<String> {
-        let keyspaces = self.placements().filter(|placement| is_wanted(placement));
-        let keyspaces = BTreeSet::from_iter(keyspaces.map(|placement| placement.keyspace_id()));
+    /// Returns the names of the first few buckets whose placement matches `predicate`. The
+    /// `default` keyspace represents future buckets, because every bucket creation reads from it.
+    pub(crate) fn bucket_names_where(&self, predicate: impl Fn(&Placement) -> bool) -> Vec<String> {
+        let keyspaces: BTreeSet<_> = self
+            .placements()
+            .filter(|placement| predicate(placement))
+            .map(|placement| placement.keyspace_id())
+            .collect();
         if keyspaces.is_empty() {
             return Vec::new();
         }
-        let known = self.kept().filter(|known| known.entry.is_in_use());
-        let known = known.filter(|known| keyspaces.contains(&known.policy.placement.keyspace_id()));
-        let mut names = Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()));
+        let mut names: Vec<_> = self
+            .retained_generations()
+            .filter(|known| known.entry.is_in_use())
+            .filter(|known| keyspaces.contains(&known.policy.placement.keyspace_id()))
+            .take(NAMED_MAX)
+            .map(|known| known.entry.name.clone())
+            .collect();
         if names.is_empty() && keyspaces.contains(&self.implicit.placement.keyspace_id()) {
             names.push(DEFAULT_KEYSPACE_NAME.to_owned());
         }
@@ -374,33 +380,32 @@ impl BucketCatalog {
     }
 
     /// The names of the first few buckets with this coverage.
-    pub(crate) fn names_with(&self, coverage: KeyspaceCoverage) -> Vec<String> {
-        self.names_where(|placement| placement.coverage() == coverage)
+    pub(crate) fn bucket_names_with_coverage(&self, coverage: KeyspaceCoverage) -> Vec<String> {
+        self.bucket_names_where(|placement| placement.coverage() == coverage)
     }
 
-    /// Computes the replicas of all buckets again, because the layouts have changed.
+    /// Recomputes all placements after a layout change.
     pub(crate) fn update_placements(&mut self, layouts: &LayoutView) {
         let me = self.me;
         for (_, placement) in &mut self.placements {
-            *placement = Arc::new(placement.under(layouts, me));
+            *placement = Arc::new(placement.for_layouts(layouts, me));
         }
         let placements = &self.placements;
-        let move_policy = |policy: &mut Arc<BucketPolicy>| {
+        let update_policy = |policy: &mut Arc<BucketPolicy>| {
             let placement = placements[&policy.placement.keyspace_id()].clone();
-            let moved = BucketPolicy {
+            *policy = Arc::new(BucketPolicy {
                 placement,
                 ..BucketPolicy::clone(policy)
-            };
-            *policy = Arc::new(moved);
+            });
         };
-        move_policy(&mut self.implicit);
+        update_policy(&mut self.implicit);
         let own = Arc::make_mut(&mut self.own);
         own.placement = match placements.get(&own.placement.keyspace_id()) {
             Some(in_use) => in_use.clone(),
-            None => Arc::new(own.placement.under(layouts, me)),
+            None => Arc::new(own.placement.for_layouts(layouts, me)),
         };
         for known in self.known.values_mut().chain(self.superseded.values_mut()) {
-            move_policy(&mut known.policy);
+            update_policy(&mut known.policy);
         }
     }
 
@@ -414,21 +419,21 @@ impl BucketCatalog {
         }
     }
 
-    /// The rules of a generation's values. If the table does not have this generation, they are
-    /// those of buckets that no client has created.
+    /// Returns the value semantics of a generation, or those of implicit buckets if the generation
+    /// is unknown.
     pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn ValueSemantics {
         let known = self.by_id(id);
         known.map_or(&self.implicit, |known| &known.policy).rules()
     }
 
     /// The buckets whose replicas [confirm expiry](KindProperties::confirms_expiry).
-    pub(crate) fn confirming_expiry(&self) -> impl Iterator<Item = BucketId> {
-        let known = self.kept();
-        let confirming = known.filter(|known| known.policy.values.confirms_expiry);
-        confirming.map(|known| known.id)
+    pub(crate) fn buckets_confirming_expiry(&self) -> impl Iterator<Item = BucketId> {
+        self.retained_generations()
+            .filter(|known| known.policy.values.confirms_expiry)
+            .map(|known| known.id)
     }
 
-    /// The grouping of a bucket. `None` if it has no groups, or if this generation is over.
+    /// Returns a bucket's key grouping, or `None` if it has none or the generation was dropped.
     pub(crate) fn grouping(&self, id: BucketId) -> Option<&KeyGrouping> {
         let known = self.by_id(id)?;
         Some(&known.policy.grouping).filter(|grouping| **grouping != KeyGrouping::None)
@@ -450,52 +455,56 @@ impl BucketCatalog {
         self.known.values().map(|k| k.entry.clone()).collect()
     }
 
-    /// The buckets that clients have created or written to, by name.
-    pub(crate) fn in_use(&self, layouts: &LayoutView) -> Vec<BucketDescription> {
-        let entries = self.known.values().map(|known| &known.entry);
-        let in_use = entries.filter(|e| e.is_in_use() && !e.name.starts_with(RESERVED_PREFIX));
-        in_use.map(|entry| self.describe(entry, layouts)).collect()
+    /// Describes the buckets that clients have created or written to, sorted by name.
+    pub(crate) fn describe_buckets_in_use(&self, layouts: &LayoutView) -> Vec<BucketDescription> {
+        self.known
+            .values()
+            .map(|known| &known.entry)
+            .filter(|entry| entry.is_in_use() && !entry.name.starts_with(RESERVED_PREFIX))
+            .map(|entry| self.describe(entry, layouts))
+            .collect()
     }
 
     /// Describes a bucket for clients.
     pub(crate) fn describe(&self, entry: &BucketEntry, layouts: &LayoutView) -> BucketDescription {
-        let given = entry.current_properties().unwrap_or_default();
-        let defaults = quorums(&given, &self.defaults);
-        let keyspace = entry.keyspace(self.defaults.n);
-        let keyspace = keyspace.expect("the entry's keyspace was validated");
-        let present = layouts.newest().replication(&keyspace);
+        let properties = entry.current_properties().unwrap_or_default();
+        let defaults = effective_quorums(&properties, &self.defaults);
+        let keyspace = entry
+            .keyspace(self.defaults.n)
+            .expect("the entry's keyspace was validated");
+        let replication = layouts.newest().replication(&keyspace);
         BucketDescription {
             name: entry.name.clone(),
             generation: entry.generation,
             version: entry.version,
             created: entry.is_created(),
             accepts_writes: accepts_writes(entry, &self.defaults),
-            kind: given.kind.name().to_owned(),
+            kind: properties.kind.name().to_owned(),
             keyspace: self.keyspace_name(&keyspace),
             keyspace_id: keyspace.id(),
-            n: present.n,
-            regions: present.regions,
-            home: present.home,
-            consistency: given.consistency,
+            n: replication.n,
+            regions: replication.regions,
+            home: replication.home,
+            consistency: properties.consistency,
             r: defaults.r.to_string(),
             w: defaults.w.to_string(),
             pr: defaults.pr.to_string(),
             pw: defaults.pw.to_string(),
             dw: defaults.dw.to_string(),
             sloppy: defaults.sloppy,
-            local_conditions: has_local_conditions(&given),
-            max_siblings: given
+            local_conditions: has_local_conditions(&properties),
+            max_siblings: properties
                 .max_siblings
                 .unwrap_or(u32::try_from(self.max_siblings).unwrap_or(u32::MAX)),
-            ttl_ms: given.ttl_ms,
-            group_by: given.group_by,
+            ttl_ms: properties.ttl_ms,
+            group_by: properties.group_by,
         }
     }
 
     /// Merges an entry into the table. Returns `None` if the entry is not new.
     ///
     /// # Errors
-    /// A message, if the entry is invalid under this layout.
+    /// Fails if the entry is invalid in the current layout.
     pub(crate) fn merge(
         &mut self,
         entry: BucketEntry,
@@ -509,10 +518,13 @@ impl BucketCatalog {
         let began = (entry.generation > before.generation).then(|| entry.id());
         let drops = entry.dropped_before() > before.dropped_before();
         let dropped_before = drops.then(|| entry.id().with_generation(entry.dropped_before()));
-        let was = self.known.get(&entry.name).map_or(0, |k| part(&k.entry));
-        let is = part(&entry);
-        self.set(entry.clone(), layouts)?;
-        self.digest ^= was ^ is;
+        let old_digest = self
+            .known
+            .get(&entry.name)
+            .map_or(0, |known| entry_digest(&known.entry));
+        let new_digest = entry_digest(&entry);
+        self.insert_entry(entry.clone(), layouts)?;
+        self.digest ^= old_digest ^ new_digest;
         Ok(Some(BucketMergeResult {
             entry,
             began,
@@ -520,8 +532,8 @@ impl BucketCatalog {
         }))
     }
 
-    fn set(&mut self, entry: BucketEntry, layouts: &LayoutView) -> Result<(), String> {
-        let known = self.with_policy(entry, layouts)?;
+    fn insert_entry(&mut self, entry: BucketEntry, layouts: &LayoutView) -> Result<(), String> {
+        let known = self.build_catalog_entry(entry, layouts)?;
         self.set_superseded(&known.entry, layouts)?;
         let latest = LatestGeneration {
             id: known.id,
@@ -536,15 +548,14 @@ impl BucketCatalog {
     }
 
     /// Computes the policy of an entry, and adds its keyspace to the table.
-    fn with_policy(
+    fn build_catalog_entry(
         &mut self,
         entry: BucketEntry,
         layouts: &LayoutView,
     ) -> Result<CatalogEntry, String> {
-        let given = entry.current_properties().unwrap_or_default();
-        let defaults = quorums(&given, &self.defaults);
-        let keyspace = entry.keyspace(self.defaults.n);
-        let keyspace = keyspace.map_err(|e| e.to_string())?;
+        let properties = entry.current_properties().unwrap_or_default();
+        let defaults = effective_quorums(&properties, &self.defaults);
+        let keyspace = entry.keyspace(self.defaults.n).map_err(|e| e.to_string())?;
         if self.placement(keyspace.id()).is_none() {
             let bucket = SupersededGenerations::bucket_of(&entry.name);
             self.keyspace_creators.push(bucket.to_owned());
@@ -556,18 +567,18 @@ impl BucketCatalog {
             .or_insert_with(|| Arc::new(Placement::new(layouts, &keyspace, me)))
             .clone();
         let policy = BucketPolicy {
-            kind: given.kind,
-            values: rules_of(given.kind).properties(),
+            kind: properties.kind,
+            values: rules_of(properties.kind).properties(),
             placement,
             defaults,
-            max_siblings: given
+            max_siblings: properties
                 .max_siblings
-                .map_or(self.max_siblings, |most| most as usize),
-            ttl_ms: given.ttl_ms,
+                .map_or(self.max_siblings, |limit| limit as usize),
+            ttl_ms: properties.ttl_ms,
             is_in_use: entry.is_in_use(),
             accepts_writes: accepts_writes(&entry, &self.defaults),
-            grouping: KeyGrouping::new(given.kind.name(), given.group_by.as_deref()),
-            local_conditions: has_local_conditions(&given),
+            grouping: KeyGrouping::new(properties.kind.name(), properties.group_by.as_deref()),
+            local_conditions: has_local_conditions(&properties),
         };
         Ok(CatalogEntry {
             id: entry.id(),
@@ -577,22 +588,22 @@ impl BucketCatalog {
     }
 }
 
-/// The part of the table's digest that one entry contributes. The digest is the XOR of all parts.
-/// So the order of the entries does not matter, and an update costs only as much as it changes.
-fn part(entry: &BucketEntry) -> u128 {
+/// Returns one entry's contribution to the table digest. The contributions are XORed, so the digest
+/// is independent of entry order and can be updated incrementally.
+fn entry_digest(entry: &BucketEntry) -> u128 {
     let mut first = [0; 16];
     first.copy_from_slice(&blake3::hash(&entry.encode()).as_bytes()[..16]);
     u128::from_be_bytes(first)
 }
 
-/// The effect of a new entry.
+/// The effect of merging a new entry into the table.
 #[derive(Debug)]
 pub(crate) struct BucketMergeResult {
-    /// The entry of the table afterwards. The caller stores it.
+    /// The merged entry, which the caller must persist.
     pub(crate) entry: BucketEntry,
-    /// The generation that it begins.
+    /// The new generation, if the entry begins one.
     pub(crate) began: Option<BucketId>,
-    /// If it drops generations: the first one that stays.
+    /// The oldest surviving generation, if the entry drops any.
     pub(crate) dropped_before: Option<BucketId>,
 }
 
@@ -601,16 +612,15 @@ pub(crate) struct BucketMergeResult {
 pub(crate) struct Proposal {
     /// The bucket's entry after the change.
     pub(crate) entry: BucketEntry,
-    /// Whether the bucket must have no keys before the change. The change gives it another
-    /// keyspace or kind, and so begins a new generation. Clients would no longer see the old
-    /// records.
+    /// Whether the bucket must be empty before the change. A different keyspace or kind begins a
+    /// new generation, which would hide the old records from clients.
     pub(crate) must_be_empty: bool,
     /// Whether the change may be acknowledged without unreachable regions.
     pub(crate) may_skip_regions: bool,
 }
 
-/// The quorums and `sloppy` of a bucket: the given ones, or else the defaults.
-fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
+/// Returns a bucket's quorums and `sloppy` flag, with defaults for those that `given` omits.
+fn effective_quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
     let majorities = BucketDefaults {
         n: defaults.n,
         r: Quorum::Majority,

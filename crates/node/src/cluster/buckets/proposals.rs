@@ -15,31 +15,28 @@ use crate::cluster::layouts::LayoutView;
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::ttl;
-use crate::kinds::rules_of;
-use crate::kinds::{DATABASE_KIND, is_database_name};
+use crate::kinds::{DATABASE_KIND, is_database_name, rules_of};
 
 impl BucketCatalog {
-    /// Applies a change to the entry `now`, and returns the result as a proposal.
+    /// Applies `action` to the `current` entry, and returns the result as a proposal.
     ///
     /// # Errors
-    /// A rejection, if the change contradicts the state of the bucket, or can never work under this
-    /// layout.
+    /// Fails if the action conflicts with the bucket's state, or cannot work in the current layout.
     pub(crate) fn propose(
         &self,
-        now: BucketEntry,
+        current: BucketEntry,
         action: &BucketAction,
         layouts: &LayoutView,
     ) -> Result<Proposal, Rejection> {
-        let name = now.name.clone();
-        let name = name.as_str();
-        let is_known = now != BucketEntry::implicit(name);
-        // An automatic Redis database can be updated and cleared. It can also be created, like any
-        // other bucket that exists only because of a write.
+        let name: &str = &current.name.clone();
+        let is_known = current != BucketEntry::implicit(name);
+        // An auto-created Redis database can be updated and cleared. Like any other implicit
+        // bucket, it can also be created explicitly.
         let is_created = match action {
             BucketAction::Create(_) | BucketAction::Restore(_) | BucketAction::Set(_) => {
-                now.is_created()
+                current.is_created()
             }
-            _ => now.properties.is_some(),
+            _ => current.properties.is_some(),
         };
         let database = PropertyChanges {
             kind: Some(DATABASE_KIND),
@@ -56,7 +53,7 @@ impl BucketCatalog {
         let (mut next, changes) = match action {
             BucketAction::Show => {
                 return Ok(Proposal {
-                    entry: now,
+                    entry: current,
                     must_be_empty: false,
                     may_skip_regions: false,
                 });
@@ -66,10 +63,10 @@ impl BucketCatalog {
                 return Err(Rejection::NotFound(MissingResource::Other(message)));
             }
             BucketAction::Update(_) | BucketAction::Clear if !is_created => {
-                let bucket = MissingResource::Bucket(now.name, MissingBucketCause::NotCreated);
+                let bucket = MissingResource::Bucket(current.name, MissingBucketCause::NotCreated);
                 return Err(Rejection::NotFound(bucket));
             }
-            BucketAction::Clear if !accepts_writes(&now, &self.defaults) => {
+            BucketAction::Clear if !accepts_writes(&current, &self.defaults) => {
                 return Err(Rejection::InvalidArgument(format!(
                     "auto-created bucket '{name}' is read-only: auto_create_buckets is false; \
                      create the bucket explicitly"
@@ -77,28 +74,29 @@ impl BucketCatalog {
             }
             BucketAction::Drop | BucketAction::Clear => {
                 // The drop of a Redis database must win a merge with a concurrent `FLUSHDB`.
-                let is_database = now.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
+                let is_database =
+                    current.properties.as_ref().map(|p| p.kind) == Some(DATABASE_KIND);
                 let step = 1 + u32::from(is_database && *action == BucketAction::Drop);
-                let Some(generation) = now.generation.checked_add(step) else {
+                let Some(generation) = current.generation.checked_add(step) else {
                     return Err(Rejection::InvalidArgument(format!(
                         "generation limit reached: bucket '{name}' cannot be dropped again; use \
                          another name"
                     )));
                 };
                 let entry = if *action == BucketAction::Clear {
-                    // The updates stay in their registers, so they merge with any that this node
-                    // has missed.
+                    // Keep the update registers, so that they merge with updates that this node has
+                    // missed.
                     BucketEntry {
                         generation,
                         version: 0,
-                        clears: now.clears.saturating_add(1),
+                        clears: current.clears.saturating_add(1),
                         superseded: None,
-                        ..now
+                        ..current
                     }
                 } else {
                     BucketEntry {
                         generation,
-                        is_explicit: now.is_explicit,
+                        is_explicit: current.is_explicit,
                         ..BucketEntry::implicit(name)
                     }
                 };
@@ -113,8 +111,8 @@ impl BucketCatalog {
                     "invalid {DATABASE_KIND} database name '{name}'; create the bucket explicitly"
                 )));
             }
-            BucketAction::AutoCreateDatabase if !accepts_writes(&now, &self.defaults) => {
-                return Err(not_found(&now));
+            BucketAction::AutoCreateDatabase if !accepts_writes(&current, &self.defaults) => {
+                return Err(not_found(&current));
             }
             BucketAction::Create(_)
             | BucketAction::Restore(_)
@@ -129,12 +127,14 @@ impl BucketCatalog {
             BucketAction::Create(changes)
             | BucketAction::Restore(changes)
             | BucketAction::Update(changes)
-            | BucketAction::Set(changes) => (now.current_properties().unwrap_or_default(), changes),
+            | BucketAction::Set(changes) => {
+                (current.current_properties().unwrap_or_default(), changes)
+            }
         };
         if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
             next.kind = kind;
-            // Only multi-value buckets have siblings. If the change sets their number together with
-            // another kind, `check` rejects it.
+            // Only multi-value buckets have siblings. `validate_properties` rejects a change that
+            // sets `max_siblings` together with another kind.
             next.max_siblings = None;
         }
         if let Some(separator) = &changes.group_by {
@@ -147,16 +147,16 @@ impl BucketCatalog {
             let keyspace = self.choose_keyspace(action, changes, layouts)?;
             check_machines(&keyspace, changes, layouts)?;
             next.n = (keyspace != *self.default_keyspace()).then_some(keyspace.n);
-            (next.regions, next.keyspace_name, next.keyspace_salt) =
-                (keyspace.regions, keyspace.name, keyspace.salt);
+            next.regions = keyspace.regions;
+            next.keyspace_name = keyspace.name;
+            next.keyspace_salt = keyspace.salt;
         }
         next.consistency = changes.consistency.unwrap_or(next.consistency);
-        let set = |to: &mut Option<Quorum>, from: Option<Quorum>| *to = from.or(*to);
-        set(&mut next.r, changes.r);
-        set(&mut next.w, changes.w);
-        set(&mut next.pr, changes.pr);
-        set(&mut next.pw, changes.pw);
-        set(&mut next.dw, changes.dw);
+        next.r = changes.r.or(next.r);
+        next.w = changes.w.or(next.w);
+        next.pr = changes.pr.or(next.pr);
+        next.pw = changes.pw.or(next.pw);
+        next.dw = changes.dw.or(next.dw);
         next.max_siblings = changes.max_siblings.or(next.max_siblings);
         match changes.ttl {
             None => {}
@@ -170,36 +170,38 @@ impl BucketCatalog {
         }
         next.sloppy = changes.sloppy.or(next.sloppy);
         next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
-        let before = now.current_properties().unwrap_or_default();
-        let placement = self.check(&before, &next, layouts)?;
-        let set_before = before.keyspace(self.defaults.n);
-        // In the current generation, this creation would lose to that of a Redis client.
-        let needs_generation = is_database_name(name) && now.properties.is_none();
-        let is_same = set_before.is_ok_and(|keyspace| keyspace.id() == placement.keyspace_id())
+        let before = current.current_properties().unwrap_or_default();
+        let placement = self.validate_properties(&before, &next, layouts)?;
+        let old_keyspace = before.keyspace(self.defaults.n);
+        // Within the current generation, this creation would lose a merge with a Redis client's
+        // automatic creation.
+        let needs_generation = is_database_name(name) && current.properties.is_none();
+        let keeps_generation = old_keyspace
+            .is_ok_and(|keyspace| keyspace.id() == placement.keyspace_id())
             && next.kind == before.kind
             && next.group_by == before.group_by
             && !needs_generation;
         let is_explicit = match action {
             BucketAction::AutoCreateDatabase => false,
             // The drop of a superseded generation is retried as an empty update.
-            BucketAction::Update(_) => now.is_explicit || !changes.is_empty(),
+            BucketAction::Update(_) => current.is_explicit || !changes.is_empty(),
             _ => true,
         };
-        // Applications repeat a creation at each start. An update may be unacknowledged, so
-        // confirming it needs the quorum of an update.
+        // Applications repeat their bucket creation on every start. An earlier update may be
+        // unacknowledged, so confirming an updated bucket requires the update quorum.
         let confirms_creation = matches!(action, BucketAction::Set(_))
             && is_created
-            && now.generation == 0
-            && now.updates.is_empty()
+            && current.generation == 0
+            && current.updates.is_empty()
             && next == before;
         let is_creation = !is_created || confirms_creation;
-        let entry = if is_same {
-            // A repeated creation takes a new version too. A node with a conflicting creation
+        let entry = if keeps_generation {
+            // A repeated creation also increments the version. A node with a conflicting creation
             // would reject the current version, and the request could stall until it times out.
             let mut entry = BucketEntry {
-                version: now.version + 1,
+                version: current.version + 1,
                 is_explicit,
-                ..now
+                ..current
             };
             if entry.properties.is_none() {
                 entry.properties = Some(next);
@@ -218,76 +220,77 @@ impl BucketCatalog {
                  at creation; create a new bucket"
             )));
         } else {
-            superseded::create(&now, next, placement.keyspace_id(), is_explicit)?
+            superseded::create(&current, next, placement.keyspace_id(), is_explicit)?
         };
         Ok(Proposal {
             may_skip_regions: entry.generation == 0
                 && (is_creation || changes.skip_unreachable_regions),
             entry,
-            must_be_empty: !is_same,
+            must_be_empty: !keeps_generation,
         })
     }
 
-    /// Checks that a bucket with these properties can work with the latest layout. Returns its
-    /// replicas. A quorum that the bucket had `before` stays valid, even if nodes or regions have
-    /// left since.
+    /// Validates bucket properties against the newest layout, and returns the resulting placement.
+    /// A quorum that is unchanged from `before` remains valid even if nodes or regions have since
+    /// left.
     ///
     /// Clients are not trusted to validate anything. Backups store properties as text, so this
     /// rejects every value that [`PropertyChanges::set`] would not read back.
-    fn check(
+    fn validate_properties(
         &self,
         before: &Properties,
         given: &Properties,
         layouts: &LayoutView,
     ) -> Result<Placement, Rejection> {
-        let impossible = |why: String| Err(Rejection::InvalidArgument(why));
-        let keyspace = given.keyspace(self.defaults.n);
-        let keyspace = keyspace.map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
+        let invalid = |message: String| Err(Rejection::InvalidArgument(message));
+        let keyspace = given
+            .keyspace(self.defaults.n)
+            .map_err(|e| Rejection::InvalidArgument(e.to_string()))?;
         if given.consistency.is_linearizable() {
             check_linearizable(given).map_err(Rejection::InvalidArgument)?;
         }
-        let (kind, properties) = (given.kind, rules_of(given.kind).properties());
+        let kind = given.kind;
+        let properties = rules_of(given.kind).properties();
         if !properties.has_siblings && given.max_siblings.is_some() {
-            return impossible(format!(
+            return invalid(format!(
                 "max_siblings is not supported for bucket kind {kind}"
             ));
         }
         if let Some(ms) = given.ttl_ms {
-            ttl::ttl(ms)?;
+            ttl::check_ttl(ms)?;
         }
         if given.group_by.is_some() && KeyGrouping::new(kind.name(), None) == KeyGrouping::HashTags
         {
-            return impossible(format!(
+            return invalid(format!(
                 "group_by is not supported for bucket kind {kind}; group keys with a hash tag"
             ));
         }
         if let Some(separator) = &given.group_by
             && separator.len() > GROUP_BY_BYTES_MAX
         {
-            return impossible(format!(
+            return invalid(format!(
                 "group_by separator too long: {} bytes (limit {GROUP_BY_BYTES_MAX})",
                 separator.len()
             ));
         }
         if given.max_siblings == Some(0) {
-            return impossible("invalid max_siblings=0: must be at least 1".to_owned());
+            return invalid("invalid max_siblings=0: must be at least 1".to_owned());
         }
         if let Some(count) = given.max_siblings.filter(|n| *n > SIBLINGS_SETTING_MAX) {
-            return impossible(format!(
+            return invalid(format!(
                 "invalid max_siblings={count}: must be at most {SIBLINGS_SETTING_MAX}"
             ));
         }
         if given.group_by.as_deref() == Some("none") {
-            return impossible("group_by=none is reserved; use another separator".to_owned());
+            return invalid("group_by=none is reserved; use another separator".to_owned());
         }
         let mut regions = given.regions.iter().flatten().map(String::as_str);
         if let Some(region) = regions.find(|name| name.contains(',') || name.trim() != *name) {
-            return impossible(format!(
+            return invalid(format!(
                 "invalid region name '{region}'; remove commas and surrounding spaces"
             ));
         }
-        // Check only the quorums that were given. The defaults never ask for more replicas than
-        // there are.
+        // Check only explicit quorums. The defaults never exceed the replica count.
         let placement = Placement::new(layouts, &keyspace, self.me);
         for replicas in placement.replica_groups() {
             for (name, quorum, old, may_be_zero) in [
@@ -305,20 +308,22 @@ impl BucketCatalog {
         Ok(placement)
     }
 
-    /// The quorums of nodes that must know a change before it is acknowledged. In each region, they
-    /// contain so many replicas of each partition that every later quorum includes one of them.
-    /// This applies to the keyspace before the change and to the one after it.
+    /// Returns the quorums that must store a schema change before it is acknowledged. In each
+    /// region, they contain enough replicas of each partition to intersect every later quorum, in
+    /// both the old and the new keyspace.
     ///
-    /// With `may_skip_regions`, the quorums omit other regions that have no majority of their
-    /// replicas in `up`. These hear of the change later. If the bucket was changed there as well,
-    /// the earlier change may win. So only creations and updates with an explicit override skip
-    /// regions, and only in the first generation, where a change deletes no data.
+    /// With `may_skip_regions`, the quorums omit remote regions that have no majority of their
+    /// replicas in `up`. Those regions learn of the change later, and if the bucket was also
+    /// changed there, the earlier change may win. Therefore only creations and updates with an
+    /// explicit override skip regions, and only in the first generation, where a change deletes no
+    /// data.
     ///
-    /// If the set of a bucket names its regions, every node must know the bucket. Otherwise a node
-    /// would store its data in the set `default`, possibly in another region. This applies to each
-    /// change of such a bucket, because it may repeat a change that failed halfway. A flush is
-    /// exempt: it keeps the properties, so a node that misses it uses the right set (rule L1).
-    pub(crate) fn quorums_to_inform(
+    /// If the bucket's keyspace names its regions, every node must know the bucket. Otherwise a
+    /// node would store its data in the `default` keyspace, possibly in another region. This
+    /// applies to every change of such a bucket, because it may be the retry of a partially failed
+    /// one. A flush is exempt: it keeps the properties, so a node that misses it still uses the
+    /// right keyspace (rule L1).
+    pub(crate) fn schema_change_quorums(
         &self,
         name: &str,
         action: &BucketAction,
@@ -327,53 +332,56 @@ impl BucketCatalog {
         layouts: &LayoutView,
         up: &BTreeSet<NodeId>,
     ) -> Vec<QuorumSpec> {
-        let mut kinds = BTreeSet::new();
+        let mut groups = BTreeSet::new();
         let before = self.resolve(name).1.placement.clone();
-        let keyspace = after.keyspace(self.defaults.n);
-        let keyspace = keyspace.expect("the keyspace is validated or the default");
+        let keyspace = after
+            .keyspace(self.defaults.n)
+            .expect("the keyspace is validated or the default");
         let after = Placement::new(layouts, &keyspace, self.me);
         let is_restricted = after.names_regions() && keyspace != *self.default_keyspace();
         for placement in [&*before, &after] {
-            kinds.extend(
+            groups.extend(
                 placement
                     .replica_groups()
                     .into_iter()
                     .map(|replicas| replicas.to_vec()),
             );
         }
-        let needed = |quorum, replicas: &[ReplicaNode]| {
+        let quorum_spec = |quorum, replicas: &[ReplicaNode]| {
             QuorumSpec::new("bucket", quorum, replicas, before.region(), false)
                 .expect("these quorums can always be met")
         };
-        let is_away = |region: u16, replicas: &[ReplicaNode]| {
-            let replicas = replicas.iter().filter(|replica| replica.region == region);
-            let reached = replicas
+        let is_unreachable_region = |region: u16, replicas: &[ReplicaNode]| {
+            let in_region = replicas.iter().filter(|replica| replica.region == region);
+            let reachable = in_region
                 .clone()
                 .filter(|replica| up.contains(&replica.node));
-            region != before.region() && reached.count() <= replicas.count() / 2
+            region != before.region() && reachable.count() <= in_region.count() / 2
         };
-        let majorities = kinds.iter().map(|replicas| {
+        let majorities = groups.iter().map(|replicas| {
             let mut awaited = replicas.clone();
             if may_skip_regions {
-                awaited.retain(|replica| !is_away(replica.region, replicas));
+                awaited.retain(|replica| !is_unreachable_region(replica.region, replicas));
             }
             if awaited.is_empty() {
-                needed(Quorum::Each, replicas)
+                quorum_spec(Quorum::Each, replicas)
             } else {
-                needed(Quorum::Each, &awaited)
+                quorum_spec(Quorum::Each, &awaited)
             }
         });
-        let mut all: Vec<QuorumSpec> = majorities.collect();
+        let mut quorums: Vec<QuorumSpec> = majorities.collect();
         if is_restricted && *action != BucketAction::Clear {
-            let nodes = layouts.nodes().into_iter();
-            let replicas = nodes.map(|node| ReplicaNode {
+            let replicas = layouts.nodes().into_iter().map(|node| ReplicaNode {
                 node,
                 region: before.region(),
                 is_dead: false,
             });
-            all.push(needed(Quorum::All, &replicas.collect::<Vec<ReplicaNode>>()));
+            quorums.push(quorum_spec(
+                Quorum::All,
+                &replicas.collect::<Vec<ReplicaNode>>(),
+            ));
         }
-        all
+        quorums
     }
 }
 
@@ -387,7 +395,7 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
             ));
         }
     }
-    let (property, why) = if given.sloppy == Some(true) {
+    let (property, reason) = if given.sloppy == Some(true) {
         (
             "sloppy=true",
             "fallback nodes cannot participate in consensus",
@@ -400,22 +408,24 @@ fn check_linearizable(given: &Properties) -> Result<(), String> {
         return Ok(());
     };
     Err(format!(
-        "{property} is not supported in a linearizable bucket: {why}"
+        "{property} is not supported in a linearizable bucket: {reason}"
     ))
 }
 
-/// Checks that each region of a new bucket has as many machines as the client asks copies.
+/// Checks that each of a new bucket's regions has enough machines for the requested replication
+/// factor.
 fn check_machines(
     keyspace: &Keyspace,
     given: &PropertyChanges,
     layouts: &LayoutView,
 ) -> Result<(), Rejection> {
-    let (newest, present) = (layouts.newest(), layouts.newest().replication(keyspace));
-    for region in newest.regions().filter(|region| present.covers(region)) {
+    let newest = layouts.newest();
+    let replication = layouts.newest().replication(keyspace);
+    for region in newest.regions().filter(|region| replication.covers(region)) {
         let count = newest.machines(region);
         if let Some(n) = given
             .n
-            .filter(|n| *n == present.n && usize::from(*n) > count)
+            .filter(|n| *n == replication.n && usize::from(*n) > count)
         {
             return Err(Rejection::InvalidArgument(format!(
                 "replication factor too high: n={n} exceeds the number of machines in region \
@@ -426,8 +436,8 @@ fn check_machines(
     Ok(())
 }
 
-/// Checks the regions of a new bucket against the latest layout. A missing region is probably a
-/// typing mistake, unless the bucket is restored.
+/// Checks a new bucket's regions against the newest layout. An unknown region is probably a typo,
+/// unless the bucket is being restored.
 fn check_regions(
     bucket: &str,
     given: &PropertyChanges,
@@ -438,23 +448,23 @@ fn check_regions(
         return Ok(());
     };
     if regions.len() > REGIONS_MAX {
-        let why = format!("too many regions for one bucket (limit {REGIONS_MAX})");
-        return Err(Rejection::InvalidArgument(why));
+        let message = format!("too many regions for one bucket (limit {REGIONS_MAX})");
+        return Err(Rejection::InvalidArgument(message));
     }
-    let have: Vec<&str> = layouts.newest().regions().collect();
-    let exists = |region: &String| have.contains(&region.as_str());
+    let cluster_regions: Vec<&str> = layouts.newest().regions().collect();
+    let exists = |region: &String| cluster_regions.contains(&region.as_str());
     let Some(missing) = regions.iter().find(|region| !exists(region)) else {
         return Ok(());
     };
-    let present = have.join(", ");
+    let available = cluster_regions.join(", ");
     if !matches!(action, BucketAction::Restore(_)) {
-        let why = format!("unknown region '{missing}' (available: {present})");
-        return Err(Rejection::InvalidArgument(why));
+        let message = format!("unknown region '{missing}' (available: {available})");
+        return Err(Rejection::InvalidArgument(message));
     }
     if !regions.iter().any(exists) {
         return Err(Rejection::NoReplicas(format!(
             "no replicas available: bucket '{bucket}' is restricted to {}, but the cluster has \
-             only {present}",
+             only {available}",
             regions.join(", ")
         )));
     }

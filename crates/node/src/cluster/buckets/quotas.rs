@@ -35,7 +35,7 @@ const KEYSPACES: Quota = Quota {
     share: LIMITED_KEYSPACES_MAX,
 };
 
-/// A quota that has no room for a new entry.
+/// The error for a new entry that would exceed a quota.
 pub(crate) struct QuotaExceeded {
     pub(crate) resource: &'static str,
     /// Whether the client has reached its own share, and not only the total limit.
@@ -44,7 +44,8 @@ pub(crate) struct QuotaExceeded {
 }
 
 impl Quota {
-    /// Checks for room. `used` is the total usage, and `used_by` that of a limited credential.
+    /// Checks that one more entry fits. `used` is the total usage, and `used_by` returns the usage
+    /// of a limited credential.
     fn check(
         &self,
         principals: &[Principal],
@@ -52,31 +53,35 @@ impl Quota {
         used_by: impl Fn(&Principal) -> usize,
         hint: impl FnOnce() -> String,
     ) -> Result<(), QuotaExceeded> {
-        let mut limited = principals.iter().filter(|one| one.is_limited());
-        // The node has verified only the last principal. An asserted one cannot lift its limit.
-        let has_reserve = |one: &Principal| one.is_limited() || one.is_operator;
+        // Only the last principal is authenticated. An asserted principal cannot raise its limit.
         let may_use_reserve = principals.last().is_some_and(Principal::is_limited)
-            || principals.iter().all(has_reserve);
+            || principals
+                .iter()
+                .all(|principal| principal.is_limited() || principal.is_operator);
         let unreserved = self.total - self.share;
-        let full = limited.find(|one| used_by(one) >= self.share);
-        let (who, limit) = if let Some(one) = full {
-            let (name, buckets) = (&one.name, one.buckets.join(", "));
-            let who = format!("credential '{name}' (buckets {buckets}) has");
-            (who, self.share)
+        let exhausted = principals
+            .iter()
+            .find(|principal| principal.is_limited() && used_by(principal) >= self.share);
+        let (subject, limit) = if let Some(principal) = exhausted {
+            let name = &principal.name;
+            let buckets = principal.buckets.join(", ");
+            let subject = format!("credential '{name}' (buckets {buckets}) has");
+            (subject, self.share)
         } else if used >= self.total {
             ("the cluster has".to_owned(), self.total)
         } else if used >= unreserved && !may_use_reserve {
-            let who = "the non-operator credential has";
-            (who.to_owned(), unreserved)
+            let subject = "the non-operator credential has";
+            (subject.to_owned(), unreserved)
         } else {
             return Ok(());
         };
-        let (resource, hint) = (self.resource, hint());
+        let resource = self.resource;
+        let hint = hint();
         Err(QuotaExceeded {
             resource,
             is_share: limit < self.total,
             message: format!(
-                "quota exceeded: {who} reached its limit of {limit} {resource}, {hint}"
+                "quota exceeded: {subject} reached its limit of {limit} {resource}, {hint}"
             ),
         })
     }
@@ -98,42 +103,68 @@ impl BucketCatalog {
             return Ok(());
         }
         if !self.known.contains_key(&entry.name) {
-            let used_by = |one: &Principal| self.matching(&one.buckets).len();
-            let hint = || self.names_hint(principals);
-            NAMES.check(principals, self.known.len(), used_by, hint)?;
+            NAMES.check(
+                principals,
+                self.known.len(),
+                |principal| self.entries_matching(&principal.buckets).len(),
+                || self.names_hint(principals),
+            )?;
         }
         let keyspace = entry.keyspace(self.defaults.n);
         if keyspace.is_ok_and(|keyspace| self.placement(keyspace.id()).is_none()) {
             let creators = &self.keyspace_creators;
-            let used_by = |one: &Principal| creators.iter().filter(|b| may_use(one, b)).count();
-            KEYSPACES.check(principals, creators.len(), used_by, || {
-                "including those dropped since the last restart; reuse an existing keyspace"
-                    .to_owned()
-            })?;
+            KEYSPACES.check(
+                principals,
+                creators.len(),
+                |principal| {
+                    creators
+                        .iter()
+                        .filter(|bucket| may_use(principal, bucket))
+                        .count()
+                },
+                || {
+                    "including those dropped since the last restart; reuse an existing keyspace"
+                        .to_owned()
+                },
+            )?;
         }
         Ok(())
     }
 
-    /// The entries that match one of these patterns, by name.
-    fn matching(&self, patterns: &[String]) -> BTreeMap<&str, &BucketEntry> {
+    /// Returns the entries that match any of `patterns`, keyed by name.
+    fn entries_matching(&self, patterns: &[String]) -> BTreeMap<&str, &BucketEntry> {
         let mut found = Vec::new();
         for pattern in BTreeSet::from_iter(patterns) {
             let first = Bound::Included(pattern.trim_end_matches('*'));
-            let range = self.known.range::<str, _>((first, Bound::Unbounded));
-            let range = range.take_while(|(name, _)| matches_bucket_pattern(pattern, name));
+            let range = self
+                .known
+                .range::<str, _>((first, Bound::Unbounded))
+                .take_while(|(name, _)| matches_bucket_pattern(pattern, name));
             found.extend(range.map(|(name, known)| (name.as_str(), &known.entry)));
         }
-        BTreeMap::from_iter(found)
+        found.into_iter().collect()
     }
 
-    /// Dropped buckets keep their entries, because a node that was down must learn of the drop.
-    /// Their names can be used again.
+    /// Builds the error hint for the name quota. Dropped buckets keep their entries, because a node
+    /// that was down must learn of the drop, but their names can be reused.
     fn names_hint(&self, principals: &[Principal]) -> String {
-        let mut dropped = match principals.iter().rfind(|one| one.is_limited()) {
-            Some(one) => Vec::from_iter(self.matching(&one.buckets).into_values()),
-            None => Vec::from_iter(self.known.values().map(|known| &known.entry)),
+        let mut dropped = match principals.iter().rfind(|principal| principal.is_limited()) {
+            Some(principal) => self
+                .entries_matching(&principal.buckets)
+                .into_values()
+                .collect::<Vec<_>>(),
+            None => self
+                .known
+                .values()
+                .map(|known| &known.entry)
+                .collect::<Vec<_>>(),
         };
-        dropped.retain(|e| !e.is_in_use() && principals.iter().all(|one| may_use(one, &e.name)));
+        dropped.retain(|e| {
+            !e.is_in_use()
+                && principals
+                    .iter()
+                    .all(|principal| may_use(principal, &e.name))
+        });
         let hint = match dropped.first() {
             None => "use key prefixes in an existing bucket".to_owned(),
             Some(first) => format!(

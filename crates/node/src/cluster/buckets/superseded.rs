@@ -1,8 +1,8 @@
 //! Superseded generations: schema versions of a bucket that lost a race. A first put creates a
 //! bucket implicitly, and a concurrent creation with other properties replaces it (decision 9).
 //!
-//! Replicas reject clients' reads and writes in such a generation. But it may contain acknowledged
-//! writes, so handoff, anti-entropy, repair and rebalancing treat it like any other bucket.
+//! Replicas reject client reads and writes in such a generation. It may contain acknowledged
+//! writes, though, so handoff, anti-entropy, repair and rebalancing treat it like any other bucket.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +14,22 @@ use quorate_ring::KeyspaceId;
 use super::{BucketCatalog, CatalogEntry, NAMED_MAX};
 use crate::cluster::layouts::LayoutView;
 
-/// A creation chooses one of this number of generations. With fewer, two different creations would
-/// share one more often. With more, a name could be created less than 460,000 times.
-const CHOICES: u32 = 8_192;
+/// The number of generations that a creation's hash can select. With fewer, different creations
+/// would collide more often. With more, a name could be created fewer than 460,000 times.
+const GENERATION_CHOICES: u32 = 8_192;
 /// The generation increment of an automatic creation. A concurrent drop adds 1 or 2.
 const AUTOMATIC_STEP: u32 = 64;
-/// The least that an explicit creation adds. So it wins a merge with an automatic creation, even
-/// one that was followed by hundreds of `FLUSHDB`s.
+/// The minimum generation increment of an explicit creation. It must win a merge with an automatic
+/// creation, even one that was followed by hundreds of `FLUSHDB`s.
 const EXPLICIT_STEP_MIN: u32 = 1_024;
 
-/// The entry that creates a bucket in a new generation, and supersedes the generation of `now`.
+/// Returns an entry that creates a bucket in a new generation, superseding that of `current`.
 ///
-/// For an explicit creation, the new number depends on a hash of the kind and placement. So
-/// concurrent creations share a generation if they agree on these, and otherwise keep their records
-/// apart. All automatic creations agree.
+/// For an explicit creation, the generation number depends on a hash of the kind and placement.
+/// Concurrent creations thus share a generation if these match, and otherwise keep their records
+/// apart. All automatic creations choose the same number.
 pub(super) fn create(
-    now: &BucketEntry,
+    current: &BucketEntry,
     properties: Properties,
     keyspace: KeyspaceId,
     is_explicit: bool,
@@ -39,44 +39,44 @@ pub(super) fn create(
     let hash = blake3::hash(format!("{} {kind} {separator}", keyspace.0).as_bytes());
     let [high, low, ..] = *hash.as_bytes();
     let step = if is_explicit {
-        EXPLICIT_STEP_MIN + u32::from(u16::from_be_bytes([high, low])) % CHOICES
+        EXPLICIT_STEP_MIN + u32::from(u16::from_be_bytes([high, low])) % GENERATION_CHOICES
     } else {
         AUTOMATIC_STEP
     };
-    let Some(generation) = now.generation.checked_add(step) else {
+    let Some(generation) = current.generation.checked_add(step) else {
         return Err(Rejection::InvalidArgument(format!(
             "generation limit reached: bucket '{}' cannot be created again; use another name",
-            now.name
+            current.name
         )));
     };
-    Ok(now.join(&BucketEntry {
+    Ok(current.join(&BucketEntry {
         generation,
         version: 0,
         properties: Some(properties),
         superseded: Some(SupersededGenerations {
-            dropped_before: now.dropped_before(),
+            dropped_before: current.dropped_before(),
             used: Vec::new(),
         }),
         is_explicit,
-        ..BucketEntry::implicit(&now.name)
+        ..BucketEntry::implicit(&current.name)
     }))
 }
 
 impl BucketCatalog {
-    /// Whether a proposal creates the bucket exactly as this node has it. Many instances of a
-    /// program do that at the same time, and all of them succeed.
+    /// Whether a proposal creates a bucket identical to the existing one. Instances of an
+    /// application often do this concurrently, and all of them succeed.
     pub(crate) fn repeats_creation(&self, proposed: &BucketEntry) -> bool {
         // An entry that clears a bucket has properties too, but supersedes no generation.
         let creates =
             proposed.version == 0 && proposed.properties.is_some() && proposed.superseded.is_some();
-        let now = self.entry(&proposed.name);
+        let current = self.entry(&proposed.name);
         creates
-            && now.generation == proposed.generation
-            && now.current_properties() == proposed.properties
+            && current.generation == proposed.generation
+            && current.current_properties() == proposed.properties
     }
 
-    /// All generations whose data nodes keep.
-    pub(super) fn kept(&self) -> impl Iterator<Item = &CatalogEntry> {
+    /// Returns all generations whose data is retained: the latest and the superseded ones.
+    pub(super) fn retained_generations(&self) -> impl Iterator<Item = &CatalogEntry> {
         self.known.values().chain(self.superseded.values())
     }
 
@@ -88,7 +88,7 @@ impl BucketCatalog {
         }
     }
 
-    /// A generation whose data nodes keep.
+    /// Looks up a latest or superseded generation by its id.
     pub(super) fn by_id(&self, id: BucketId) -> Option<&CatalogEntry> {
         match self.name_of(id) {
             Some(name) => self.known.get(name),
@@ -102,16 +102,19 @@ impl BucketCatalog {
         entry: &BucketEntry,
         layouts: &LayoutView,
     ) -> Result<(), String> {
-        // The generation after the last drop needs no creation. So a client may have written to it
-        // at a node from which this one has not heard yet.
+        // The generation after the last drop exists without a creation, so a client may have
+        // written to it on another node without this node knowing yet.
         let first = entry
             .superseded
             .iter()
             .map(|all| (all.dropped_before, (0, None)));
-        let used = entry.superseded_in_use().iter().cloned();
-        let used = used.map(|(generation, properties)| (generation, (1, properties)));
+        let used = entry
+            .superseded_in_use()
+            .iter()
+            .cloned()
+            .map(|(generation, properties)| (generation, (1, properties)));
         let mut kept = Vec::new();
-        for (generation, (version, properties)) in BTreeMap::from_iter(first.chain(used)) {
+        for (generation, (version, properties)) in first.chain(used).collect::<BTreeMap<_, _>>() {
             let earlier = BucketEntry {
                 generation,
                 version,
@@ -119,7 +122,7 @@ impl BucketCatalog {
                 properties,
                 ..BucketEntry::implicit(&entry.name)
             };
-            let mut known = self.with_policy(earlier, layouts)?;
+            let mut known = self.build_catalog_entry(earlier, layouts)?;
             known.entry.name = SupersededGenerations::name(&entry.name, generation);
             kept.push((known.id, known));
         }
@@ -133,9 +136,13 @@ impl BucketCatalog {
 
     /// The names of the first few superseded generations that were in use.
     pub(crate) fn superseded_names(&self) -> Vec<String> {
-        let entries = self.superseded.values().map(|known| &known.entry);
-        let used = entries.filter(|entry| entry.is_in_use()).take(NAMED_MAX);
-        used.map(|entry| entry.name.clone()).collect()
+        self.superseded
+            .values()
+            .map(|known| &known.entry)
+            .filter(|entry| entry.is_in_use())
+            .take(NAMED_MAX)
+            .map(|entry| entry.name.clone())
+            .collect()
     }
 
     /// Rejects the name of a superseded generation that this node does not have.
@@ -148,17 +155,17 @@ impl BucketCatalog {
         Ok(())
     }
 
-    /// The entry that drops a superseded generation, and leaves the bucket as it is.
+    /// Returns an entry that drops a superseded generation without changing the current one.
     ///
     /// # Errors
-    /// A rejection, if an earlier generation was in use, because the entry would drop that one too.
-    pub(crate) fn without_superseded(
+    /// Fails if an earlier generation was in use, because the entry would drop that one too.
+    pub(crate) fn entry_dropping_superseded(
         &self,
         bucket: &str,
         generation: u32,
     ) -> Result<BucketEntry, Rejection> {
-        let now = self.entry(bucket);
-        if let Some((first, _)) = now.superseded_in_use().first()
+        let current = self.entry(bucket);
+        if let Some((first, _)) = current.superseded_in_use().first()
             && *first < generation
         {
             let first = SupersededGenerations::name(bucket, *first);
@@ -171,8 +178,8 @@ impl BucketCatalog {
             ..BucketEntry::implicit(bucket)
         };
         Ok(BucketEntry {
-            version: now.version + 1,
-            ..now.join(&dropped)
+            version: current.version + 1,
+            ..current.join(&dropped)
         })
     }
 }

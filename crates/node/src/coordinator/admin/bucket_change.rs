@@ -7,7 +7,7 @@
 //!
 //! `bucket_proposal` tracks a proposal, and `cluster::buckets` applies a change to an entry.
 //!
-//! This module also restarts reads that meet a later generation of their bucket.
+//! This module also restarts reads that encounter a newer generation of their bucket.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::coordinator::admin::bucket_proposal::BucketChangeState;
 use crate::coordinator::{
     ATTEMPTS_MAX, BucketCheck, Coordinator, RequestContext, RequestKind, validation,
 };
-use crate::feature_levels::level_of;
+use crate::feature_levels::required_level;
 use crate::kinds::DATABASE_KIND;
 
 impl Coordinator {
@@ -38,18 +38,18 @@ impl Coordinator {
         request_cx: RequestContext,
         request: BucketRequest,
     ) -> Result<(), Rejection> {
-        validation::bucket_name(&request.bucket)?;
+        validation::check_bucket_name(&request.bucket)?;
         cx.buckets.check_superseded(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
-            let shown = cx.buckets.describe(&entry, &cx.layouts);
-            cx.respond(request_cx.reply_to, Response::Bucket(Box::new(shown)));
+            let description = cx.buckets.describe(&entry, &cx.layouts);
+            cx.respond(request_cx.reply_to, Response::Bucket(Box::new(description)));
             return Ok(());
         }
         if let Some((bucket, generation)) = SupersededGenerations::parse_name(&request.bucket) {
-            // This is a drop (`validation::reserved`). It changes no property of the bucket.
+            // Validation only lets a drop get here. It changes no bucket property.
             let proposal = Proposal {
-                entry: cx.buckets.without_superseded(bucket, generation)?,
+                entry: cx.buckets.entry_dropping_superseded(bucket, generation)?,
                 must_be_empty: false,
                 may_skip_regions: false,
             };
@@ -57,7 +57,7 @@ impl Coordinator {
                 bucket: bucket.to_owned(),
                 action: BucketAction::Update(PropertyChanges::default()),
             };
-            return self.change(cx, request_cx, request, proposal);
+            return self.propose_change(cx, request_cx, request, proposal);
         }
         if let BucketAction::Create(changes)
         | BucketAction::Restore(changes)
@@ -69,25 +69,26 @@ impl Coordinator {
             }
             if let Some(keyspace) = &changes.keyspace {
                 cx.buckets
-                    .check_may_name(keyspace, &request_cx.principals)?;
+                    .check_may_create_keyspace(keyspace, &request_cx.principals)?;
             }
         }
         if request.action == BucketAction::AutoCreateDatabase {
             check_feature_level(cx, DATABASE_KIND)?;
         }
-        let now = cx.buckets.entry(&request.bucket);
-        let generation = now.generation;
-        let proposal = cx.buckets.propose(now, &request.action, &cx.layouts)?;
+        let current = cx.buckets.entry(&request.bucket);
+        let generation = current.generation;
+        let proposal = cx.buckets.propose(current, &request.action, &cx.layouts)?;
         if proposal.must_be_empty {
-            // This only saves the listing. Other creations may use up the quota while it runs.
+            // Fail early to avoid the listing. The quota is checked again afterwards, because other
+            // creations may exhaust it in the meantime.
             cx.check_quotas(&proposal.entry, &request_cx.principals)?;
             return self.check_for_keys(cx, request_cx, request, generation, None);
         }
-        self.change(cx, request_cx, request, proposal)
+        self.propose_change(cx, request_cx, request, proposal)
     }
 
     /// Proposes a new entry to all nodes.
-    fn change(
+    fn propose_change(
         &mut self,
         cx: &mut NodeContext,
         request_cx: RequestContext,
@@ -96,7 +97,7 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         cx.check_quotas(&proposal.entry, &request_cx.principals)?;
         let up = cx.nodes_up();
-        let needed = cx.buckets.quorums_to_inform(
+        let needed = cx.buckets.schema_change_quorums(
             &request.bucket,
             &request.action,
             &proposal.entry,
@@ -138,7 +139,7 @@ impl Coordinator {
     }
 
     /// Continues a bucket creation after the emptiness check. A put that arrives before all nodes
-    /// know the new bucket stays in the superseded generation.
+    /// learn of the new bucket is stored in the superseded generation.
     pub(crate) fn on_bucket_checked(&mut self, cx: &mut NodeContext, check: BucketCheck) {
         let BucketCheck {
             mut request_cx,
@@ -148,8 +149,8 @@ impl Coordinator {
         let reply_to = request_cx.reply_to;
         let current = cx.buckets.entry(&request.bucket);
         if current.generation != generation {
-            // The bucket was dropped or changed during the listing, so the listing says nothing
-            // about its new generation. Nothing was done.
+            // The bucket was dropped or changed during the listing, so the result does not apply to
+            // its new generation. The request has had no effect.
             let changed = Rejection::BucketChanged(Box::new(current));
             return cx.respond(reply_to, Response::Rejected(changed));
         }
@@ -159,9 +160,9 @@ impl Coordinator {
             Err(rejection) => return cx.respond(reply_to, Response::Rejected(rejection)),
         };
         let next_step = match found {
-            Response::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => {
-                Err(Response::Rejected(cx.buckets.not_empty(&proposal.entry)))
-            }
+            Response::Listed(page) if !page.keys.is_empty() && proposal.must_be_empty => Err(
+                Response::Rejected(cx.buckets.not_empty_error(&proposal.entry)),
+            ),
             Response::Listed(Listing {
                 next: next @ Some(_),
                 keys,
@@ -172,7 +173,7 @@ impl Coordinator {
                     .map_err(Response::Rejected)
             }
             Response::Listed(_) => self
-                .change(cx, request_cx, request, proposal)
+                .propose_change(cx, request_cx, request, proposal)
                 .map_err(Response::Rejected),
             other => Err(other),
         };
@@ -189,10 +190,10 @@ impl Coordinator {
         let entry = change.proposed.clone();
         for (node, peer) in &cx.peers {
             if !peer.up {
-                change.lost(*node);
+                change.mark_failed(*node);
             }
         }
-        // The table must have the entry before the next creation checks its quotas.
+        // Store the entry locally before the next creation checks its quotas.
         cx.enqueue_first(LocalMessage::Request(
             id,
             ReplicaRequest::Bucket(Box::new(entry.clone())),
@@ -206,7 +207,7 @@ impl Coordinator {
     }
 
     /// Resends a proposal to a node that rejected it because of a layout mismatch.
-    pub(crate) fn propose_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
+    pub(crate) fn resend_proposal_to(&mut self, cx: &mut NodeContext, id: RequestId, node: NodeId) {
         let Some(change) = self.change_state(id) else {
             return;
         };
@@ -217,8 +218,8 @@ impl Coordinator {
 
     /// Resends a proposal after a layout change, which may require other nodes to confirm it.
     ///
-    /// A creation ends if the bucket has lost its last region meanwhile. Its outcome is unknown,
-    /// because this node has stored the proposal.
+    /// A creation fails if the bucket has lost its last region in the meantime. The outcome is
+    /// unknown, because this node has already stored the proposal.
     pub(crate) fn retarget_change(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(change) = self.change_state_mut(id) else {
             return;
@@ -229,7 +230,7 @@ impl Coordinator {
             return self.finish(cx, id, response);
         }
         let up = cx.nodes_up();
-        let needed = cx.buckets.quorums_to_inform(
+        let needed = cx.buckets.schema_change_quorums(
             &change.bucket,
             &change.action,
             &change.proposed,
@@ -237,7 +238,7 @@ impl Coordinator {
             &cx.layouts,
             &up,
         );
-        change.needs(needed);
+        change.set_quorums(needed);
         self.send_change(cx, id);
         self.advance_change(cx, id);
     }
@@ -250,7 +251,7 @@ impl Coordinator {
         id: RequestId,
         reply: ReplicaReply,
     ) {
-        // The node has a greater entry. Merge it, and apply the change to it.
+        // The node has a greater entry. Merge that entry and rebase the change on it.
         if let ReplicaReply::Bucket(entry) = reply {
             // If this node cannot store the entry, it will not confirm the next proposal either.
             let _ = cx.merge_entry((*entry).clone());
@@ -265,14 +266,14 @@ impl Coordinator {
                 change.on_wrong_layout(from, ATTEMPTS_MAX);
                 cx.on_wrong_layout(from);
             }
-            _ => change.lost(from),
+            _ => change.mark_failed(from),
         }
         self.advance_change(cx, id);
     }
 
-    /// Applies the change to the entry that another node returned, and proposes the result. The
-    /// returned entry may have been acknowledged to a client. So it takes precedence over a local
-    /// creation with the same version. Local updates are kept if the fixed properties agree.
+    /// Rebases the change on the entry that another node returned, and proposes the result. That
+    /// entry may have been acknowledged to a client, so it takes precedence over a local creation
+    /// with the same version. Local updates are kept if the immutable properties match.
     fn retry_proposal(&mut self, cx: &mut NodeContext, id: RequestId, received: BucketEntry) {
         let Some(change) = self.change_state(id) else {
             return;
@@ -283,37 +284,35 @@ impl Coordinator {
         // keyspace or kind and a concurrent change has already started one. That generation may
         // contain data, and must not be superseded. Either way the outcome is unknown, because some
         // nodes may have accepted the last proposal.
-        if change.is_last() || (begins_generation && !change.action.drops_data()) {
+        if change.is_last_attempt() || (begins_generation && !change.action.drops_data()) {
             return self.finish(cx, id, response);
         }
         let request = BucketRequest {
             bucket: change.bucket.clone(),
             action: change.action.clone(),
         };
-        let own = cx.buckets.entry(&request.bucket);
-        let base = if (received.generation, received.version) >= (own.generation, own.version) {
-            let joined = own.join(&received);
+        let local = cx.buckets.entry(&request.bucket);
+        let base = if (received.generation, received.version) >= (local.generation, local.version) {
+            let joined = local.join(&received);
             BucketEntry {
                 superseded: joined.superseded,
                 is_explicit: joined.is_explicit,
-                updates: received.merged_updates(&own),
+                updates: received.merged_updates(&local),
                 ..received
             }
         } else {
-            own
+            local
         };
         let proposal = match cx.buckets.propose(base, &request.action, &cx.layouts) {
-            // The change would now end a generation that was not checked for keys.
+            // The change would now supersede a generation that was not checked for keys.
             Ok(proposal) if proposal.must_be_empty => {
                 return self.finish(cx, id, response);
             }
             Ok(proposal) if begins_generation || proposal.entry > change.proposed => proposal,
-            // The other node is only outdated. It gets the newer entries when bucket tables are
-            // compared.
+            // The other node is merely stale, and will catch up when bucket tables are compared.
             Ok(_) => return,
-            // The outcome is unknown. Some nodes have accepted the last proposal, and it may still
-            // win when bucket tables are merged. A rejection would tell the client that nothing
-            // happened.
+            // The outcome is unknown: some nodes have accepted the last proposal, and it may still
+            // win when bucket tables are merged. A rejection would imply that it had no effect.
             Err(
                 Rejection::Conflict(_)
                 | Rejection::ChangeBlocked(_)
@@ -324,7 +323,7 @@ impl Coordinator {
             Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
         };
         let up = cx.nodes_up();
-        let needed = cx.buckets.quorums_to_inform(
+        let needed = cx.buckets.schema_change_quorums(
             &request.bucket,
             &request.action,
             &proposal.entry,
@@ -346,12 +345,12 @@ impl Coordinator {
         self.send_change(cx, id);
     }
 
-    /// Responds to the client if enough nodes know the change, or if that has become impossible.
+    /// Responds to the client once the change has reached its quorums, or can no longer reach them.
     pub(crate) fn advance_change(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(change) = self.change_state(id) else {
             return;
         };
-        let done = match change.quorum_state() {
+        let response = match change.quorum_state() {
             QuorumState::Pending => return,
             QuorumState::Reached => {
                 let described = cx.buckets.describe(&change.proposed, &cx.layouts);
@@ -359,19 +358,19 @@ impl Coordinator {
             }
             QuorumState::Unreachable => change.quorum_failure(QuorumFailure::Unreachable),
         };
-        self.finish(cx, id, done);
+        self.finish(cx, id, response);
     }
 
-    // ---- Requests that meet a later generation of their bucket ----
+    // ---- Requests that encounter a newer bucket generation ----
 
-    /// Handles a rejection from a replica that knows a later bucket generation.
+    /// Handles a rejection from a replica that knows a newer bucket generation.
     pub(crate) fn on_bucket_changed(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
         entry: &BucketEntry,
     ) {
-        match self.requests.get_mut(&id).map(|c| &mut c.kind) {
+        match self.requests.get_mut(&id).map(|state| &mut state.kind) {
             Some(RequestKind::Read(read)) => read.dropped_bucket = Some(entry.name.clone()),
             // A write is not retried in the new generation, so its outcome is unknown. Another
             // client may have read and deleted the value in the old generation, and a retry would
@@ -382,8 +381,8 @@ impl Coordinator {
         cx.emit(Event::BucketChanged);
     }
 
-    /// Restarts or rejects a read that has met a later generation of its bucket. Returns false if
-    /// this node knows no later generation.
+    /// Restarts or rejects a read that has encountered a newer generation of its bucket. Returns
+    /// false if this node knows no newer generation.
     pub(crate) fn retry_read(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(read) = self.read_state(id) else {
             return false;
@@ -396,8 +395,8 @@ impl Coordinator {
             origin: old.origin,
             ..cx.target(name, &old.key)
         };
-        // A write may depend on what its client has seen in the old generation. A get was checked
-        // for the old kind and keyspace. The client can repeat both.
+        // A write may depend on what its client read in the old generation, and a get was validated
+        // against the old kind and keyspace. The client can retry either.
         let is_different =
             target.policy.kind != old.policy.kind || target.vnode.keyspace != old.vnode.keyspace;
         if read.purpose.parent_write().is_some() || is_different {
@@ -435,11 +434,9 @@ impl Coordinator {
 
 /// Checks that the cluster's feature level supports this bucket kind.
 fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejection> {
-    let (needed, now) = (
-        level_of(cx.config.feature_levels, kind),
-        cx.layouts.usable_feature_level(),
-    );
-    if needed.number <= now {
+    let needed = required_level(cx.config.feature_levels, kind);
+    let current = cx.layouts.usable_feature_level();
+    if needed.number <= current {
         return Ok(());
     }
     let blocker = if cx.layouts.newest().feature_level() >= needed.number {
@@ -449,7 +446,7 @@ fn check_feature_level(cx: &NodeContext, kind: BucketKind) -> Result<(), Rejecti
     };
     let message = format!(
         "feature level too low: bucket kind {kind} requires level {} (version {} or later), \
-         cluster has feature level {now}",
+         cluster has feature level {current}",
         needed.number, needed.since
     );
     Err(Rejection::blocked(blocker, message))

@@ -20,10 +20,9 @@ pub(crate) struct BucketChangeState {
     pub(crate) proposed: BucketEntry,
     /// See [`Proposal::may_skip_regions`].
     pub(crate) may_skip_regions: bool,
-    /// The quorums of nodes that must have the change.
+    /// The quorums that must persist the change.
     needed: Vec<QuorumSpec>,
-    /// `true` for each node that has the change on disk, and `false` for each that will never
-    /// confirm it.
+    /// `true` if the node has persisted the change, `false` if it will never confirm it.
     replies: SmallMap<NodeId, bool>,
     /// The number of layout-mismatch rejections per node.
     wrong_layout: SmallMap<NodeId, u32>,
@@ -45,11 +44,11 @@ impl BucketChangeState {
     }
 
     /// Whether this is the last attempt.
-    pub(crate) fn is_last(&self) -> bool {
+    pub(crate) fn is_last_attempt(&self) -> bool {
         self.attempts >= ATTEMPTS_MAX
     }
 
-    /// The same change with another proposal, because a node had a greater entry than the last one.
+    /// Starts the next attempt with a new proposal, after a node returned a greater entry.
     pub(crate) fn retry(self, proposal: Proposal, needed: Vec<QuorumSpec>) -> BucketChangeState {
         BucketChangeState {
             proposed: proposal.entry,
@@ -61,18 +60,18 @@ impl BucketChangeState {
         }
     }
 
-    /// Sets which nodes must have the change from now on. The replies so far still count.
-    pub(crate) fn needs(&mut self, needed: Vec<QuorumSpec>) {
+    /// Replaces the required quorums. Replies received so far still count.
+    pub(crate) fn set_quorums(&mut self, needed: Vec<QuorumSpec>) {
         self.needed = needed;
     }
 
     /// Records a layout-mismatch rejection. The node may accept the change once the layouts
-    /// converge, but counts as lost after more than `most` rejections.
-    pub(crate) fn on_wrong_layout(&mut self, node: NodeId, most: u32) {
-        let times = self.wrong_layout.entry(node).or_default();
-        *times += 1;
-        if *times > most {
-            self.lost(node);
+    /// converge, but counts as lost after more than `attempts_max` rejections.
+    pub(crate) fn on_wrong_layout(&mut self, node: NodeId, attempts_max: u32) {
+        let rejections = self.wrong_layout.entry(node).or_default();
+        *rejections += 1;
+        if *rejections > attempts_max {
+            self.mark_failed(node);
         }
     }
 
@@ -87,7 +86,7 @@ impl BucketChangeState {
     }
 
     /// Records that a node rejected the proposal or disconnected before responding.
-    pub(crate) fn lost(&mut self, node: NodeId) {
+    pub(crate) fn mark_failed(&mut self, node: NodeId) {
         self.replies.entry(node).or_insert(false);
     }
 
@@ -99,8 +98,8 @@ impl BucketChangeState {
         )
     }
 
-    /// The response if too few nodes have the change. The outcome is unknown, because the change
-    /// spreads from the nodes that have it.
+    /// Builds the response for an unmet quorum. The outcome is unknown, because the nodes that
+    /// stored the change will propagate it.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: self
@@ -109,7 +108,11 @@ impl BucketChangeState {
                 .map(QuorumSpec::needed)
                 .max()
                 .unwrap_or(0),
-            responded: self.replies.values().filter(|h| **h).count() as u32,
+            responded: self
+                .replies
+                .values()
+                .filter(|is_stored| **is_stored)
+                .count() as u32,
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
@@ -121,16 +124,16 @@ impl BucketChangeState {
 /// The combined state of all quorums.
 fn quorum_state(
     needed: &[QuorumSpec],
-    yes: impl Fn(NodeId) -> bool,
-    no: impl Fn(NodeId) -> bool,
+    has_stored: impl Fn(NodeId) -> bool,
+    has_failed: impl Fn(NodeId) -> bool,
 ) -> QuorumState {
-    let mut all = QuorumState::Reached;
+    let mut combined = QuorumState::Reached;
     for spec in needed {
-        match spec.quorum_state(&yes, &no) {
+        match spec.quorum_state(&has_stored, &has_failed) {
             QuorumState::Unreachable => return QuorumState::Unreachable,
-            QuorumState::Pending => all = QuorumState::Pending,
+            QuorumState::Pending => combined = QuorumState::Pending,
             QuorumState::Reached => {}
         }
     }
-    all
+    combined
 }

@@ -1,5 +1,5 @@
 //! Coordinates a manual repair: the replicas of one partition run anti-entropy exchanges. The
-//! response says what differed, and what the exchanges cost.
+//! response reports the differences found and the cost of the exchanges.
 //!
 //! For each vnode of the partition, the coordinator picks one replica, preferably itself, to run
 //! the exchanges (`anti_entropy::on_demand`). For read repair, see `read::read_repair`.
@@ -16,7 +16,8 @@ use crate::coordinator::{Coordinator, RequestContext, RequestKind};
 use crate::small_map::SmallMap;
 
 impl Coordinator {
-    /// Asks one replica of each vnode of the partition to exchange with the others.
+    /// Starts the repair. For each vnode of the partition, one replica runs exchanges with the
+    /// others.
     pub(crate) fn begin_repair(
         &mut self,
         cx: &mut NodeContext,
@@ -47,9 +48,13 @@ impl Coordinator {
                 continue;
             }
             let me = cx.config.me;
-            let own = replicas.iter().any(|s| s.node == me).then_some(me);
-            let up = || replicas.iter().map(|s| s.node).find(|n| cx.is_up(*n));
-            match own.or_else(up) {
+            let nodes = replicas.iter().map(|replica| replica.node);
+            let initiator = if nodes.clone().any(|node| node == me) {
+                Some(me)
+            } else {
+                nodes.clone().find(|node| cx.is_up(*node))
+            };
+            match initiator {
                 Some(node) => {
                     let vnode = placement.vnode(partition);
                     state.awaited.insert(vnode, node);
@@ -91,11 +96,11 @@ impl Coordinator {
         };
         if let Some(node) = lost {
             let name = cx.name_of(node);
-            let words = format!(
+            let message = format!(
                 "repair failed on {name} for partition {}: request rejected or node unreachable",
                 vnode.partition.0
             );
-            repair.result.unfinished.push(words);
+            repair.result.unfinished.push(message);
         }
         self.advance_repair(cx, id);
     }

@@ -27,10 +27,14 @@ pub(crate) struct StatusRequestState {
 }
 
 impl StatusRequestState {
-    /// Starts waiting for the nodes in `targets`. `own` is the local status.
-    fn new(me: NodeId, own: NodeStatus, targets: impl IntoIterator<Item = NodeId>) -> Self {
+    /// Starts waiting for the nodes in `targets`. `local_status` is the local status.
+    fn new(
+        me: NodeId,
+        local_status: NodeStatus,
+        targets: impl IntoIterator<Item = NodeId>,
+    ) -> Self {
         StatusRequestState {
-            statuses: SmallMap::from_iter([(me, own)]),
+            statuses: SmallMap::from_iter([(me, local_status)]),
             awaited: targets.into_iter().collect(),
         }
     }
@@ -44,7 +48,7 @@ impl StatusRequestState {
     }
 
     /// Records that a node rejected the request or became unreachable.
-    pub(crate) fn lost(&mut self, node: NodeId) {
+    pub(crate) fn mark_failed(&mut self, node: NodeId) {
         self.awaited.remove(&node);
     }
 
@@ -61,7 +65,7 @@ impl Coordinator {
         cx: &mut NodeContext,
         reply_to: ReplyTo,
         header: &Header,
-        own: NodeStatus,
+        local_status: NodeStatus,
     ) -> Result<(), Rejection> {
         let now = cx.now;
         let limits = &cx.config.limits;
@@ -86,8 +90,9 @@ impl Coordinator {
             explain_log: None,
             principals: Vec::new(),
         };
-        let (deadline, trace) = (request_cx.deadline, request_cx.trace);
-        let state = StatusRequestState::new(cx.config.me, own, targets.iter().copied());
+        let deadline = request_cx.deadline;
+        let trace = request_cx.trace;
+        let state = StatusRequestState::new(cx.config.me, local_status, targets.iter().copied());
         let id = self.start(cx, request_cx, RequestKind::Status(state));
         for node in targets {
             let header = Header {
@@ -119,9 +124,13 @@ impl Coordinator {
         let RequestKind::Status(status) = state.kind else {
             return;
         };
-        let silent = cx.layouts.nodes().into_iter();
-        let silent = silent.filter(|node| !status.statuses.contains_key(node));
-        let silent = silent.map(|node| cx.name_of(node)).collect();
+        let silent = cx
+            .layouts
+            .nodes()
+            .into_iter()
+            .filter(|node| !status.statuses.contains_key(node))
+            .map(|node| cx.name_of(node))
+            .collect();
         let report = ClusterStatus {
             node: cx.name_of(cx.config.me),
             nodes: status
@@ -130,7 +139,7 @@ impl Coordinator {
                 .map(|(_, report)| report)
                 .collect(),
             silent,
-            // Only the driver knows the nodes that are in no layout.
+            // Only the driver knows about nodes that are not in any layout.
             non_members: Vec::new(),
             bucket_groups: cx.buckets.groups(),
         };

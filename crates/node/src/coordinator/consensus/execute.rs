@@ -1,5 +1,5 @@
-//! Executes the requests of one round on the *view* of their keys: the owner's records, and the
-//! deltas of the earlier requests in the round (rule L6). It stores nothing.
+//! Executes the requests of one Paxos round without storing anything. Each request sees a *view* of
+//! its keys: the owner's records plus the deltas of earlier requests in the round (rule L6).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -45,8 +45,8 @@ pub(super) struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Executes requests from the front of `ready`, until the round is full. This node's records
-    /// must have all entries of the log.
+    /// Executes requests from the front of `ready` until the round is full. All log entries must
+    /// already be merged into the local records.
     pub(super) fn execute(
         cx: &mut NodeContext,
         requests: &mut Coordinator,
@@ -83,23 +83,24 @@ impl Batch<'_> {
             return false;
         };
         self.has_changed_key = false;
-        let outcome = match self.outcome_of(cx, requests, state) {
+        let outcome = match self.compute_result(cx, requests, state) {
             Ok(outcome) => outcome,
-            // Such a rejection says nothing about the value.
+            // This rejection does not depend on the stored value, so it need not wait for the
+            // round.
             Err(rejection) if rejection.may_succeed_elsewhere() => {
                 requests.finish(cx, id, Response::Rejected(rejection));
                 return false;
             }
             Err(rejection) => ExecutionResult::Response(Response::Rejected(rejection)),
         };
-        self.term.hold_back(id, self.has_changed_key);
+        self.term.defer_response(id, self.has_changed_key);
         if let Some(state) = requests.consensus_state_mut(id) {
             state.outcome = Some(outcome);
         }
         true
     }
 
-    fn outcome_of(
+    fn compute_result(
         &mut self,
         cx: &mut NodeContext,
         requests: &Coordinator,
@@ -136,7 +137,9 @@ impl Batch<'_> {
         cx: &mut NodeContext,
         target: &KeyTarget,
     ) -> Result<Record, Rejection> {
-        let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
+        let vnode = target.vnode;
+        let bucket = target.id;
+        let key = target.key_bytes();
         if let Some(rejection) = cx.buckets.reject_stale(bucket, vnode.keyspace) {
             return Err(rejection);
         }
@@ -153,7 +156,7 @@ impl Batch<'_> {
         // Log the removal of an expired value, so that no later owner can return it, regardless of
         // its clock (rule L13).
         let now_ms = cx.replica.wall_clock().now_ms;
-        if let Some(removal) = removal_of_expired(target, &view, now_ms)? {
+        if let Some(removal) = expiry_delta(target, &view, now_ms)? {
             view.merge(&removal);
             self.changed.insert((bucket, key.clone()), view.clone());
             self.has_changed_key = true;
@@ -195,7 +198,8 @@ impl Batch<'_> {
         let mut write = write.clone();
         write.keys[0].action = action;
         let mut outcome = self.write(cx, requests, target.clone(), None, &write, views)?;
-        // Only now, because a holder may rely on its lease after a rejected release.
+        // Remove the lease only after the write succeeds, because a holder may still rely on its
+        // lease if the release is rejected.
         if let LockOperation::Release(id) = operation {
             self.leases.remove(LeaseId::new(&target, id));
         }
@@ -205,7 +209,8 @@ impl Batch<'_> {
         Ok(outcome)
     }
 
-    /// Computes a write, and appends its deltas to the log. Nothing fails after that (rule L10).
+    /// Computes a write and appends its deltas to the log. Once logged, the write can no longer be
+    /// rejected (rule L10).
     fn write(
         &mut self,
         cx: &mut NodeContext,
@@ -218,7 +223,8 @@ impl Batch<'_> {
         let operations = decode_operations(write)?;
         let mut write_plan = WritePlan::new(cx, target, None, write.clone(), operations)?;
         write_plan.session = session;
-        let (requirements, only_reads) = (write_plan.requirements()?, write_plan.only_reads());
+        let requirements = write_plan.requirements()?;
+        let only_reads = write_plan.only_reads();
         check_writable(cx, write_plan.target(), &requirements)?;
         check_space_and_clock(cx, &write_plan, &requirements)?;
         let mut state = WriteState::new(&write_plan, requirements);
@@ -228,10 +234,12 @@ impl Batch<'_> {
         let mut changes = Vec::new();
         for (key, written) in state.keys.iter().zip(&written) {
             if written.has_effect {
-                let (bucket, key) = (key.target.id, key.key.clone());
+                let bucket = key.target.id;
+                let key = key.key.clone();
                 let view = Record::clone(&written.record);
                 self.changed.insert((bucket, key.clone()), view);
-                // A trimmed delta needs no dependencies, because no operation is counted twice.
+                // A trimmed delta needs no dependency list here, because no operation is counted
+                // twice.
                 let record = written.delta.clone();
                 changes.push(KeyChange {
                     bucket,
@@ -240,7 +248,8 @@ impl Batch<'_> {
                 });
             }
         }
-        let (now_ms, is_logged) = (cx.replica.wall_clock().now_ms, !changes.is_empty());
+        let now_ms = cx.replica.wall_clock().now_ms;
+        let is_logged = !changes.is_empty();
         state.mark_written(written, now_ms);
         if only_reads && !is_logged {
             let response = requests.response_to_write(cx, &state, state.requirements.return_body);
@@ -253,13 +262,13 @@ impl Batch<'_> {
     }
 }
 
-/// The delta that removes the expired values of a view. `None` if it has none.
-fn removal_of_expired(
+/// Returns the delta that removes a view's expired values, or `None` if no value has expired.
+fn expiry_delta(
     target: &KeyTarget,
     view: &Record,
     now_ms: u64,
 ) -> Result<Option<Record>, Rejection> {
-    let mut ranges = Vec::from_iter(view.expired(now_ms));
+    let mut ranges: Vec<_> = view.expired(now_ms).collect();
     if ranges.is_empty() {
         return Ok(None);
     }
@@ -272,7 +281,7 @@ fn removal_of_expired(
     {
         ranges = view.live().iter().map(|value| value.range).collect();
     }
-    // Like a delete, it repeats the tombstones, for replicas that have missed earlier writes.
+    // As with a delete, include the existing tombstones for replicas that missed earlier writes.
     let mut removed = view.tombstones().clone();
     for range in ranges {
         removed.insert_range(range);
@@ -288,9 +297,11 @@ fn respond_to_get(
     get: &Get,
     view: &Record,
 ) -> Result<Response, Rejection> {
-    let (purpose, now_ms) = (purpose_of(get, target)?, cx.replica.wall_clock().now_ms);
-    let shown = requests.response_to_get(cx, target, &purpose, &get.options, view, now_ms)?;
-    let response = Response::from(shown);
+    let purpose = purpose_of(get, target)?;
+    let now_ms = cx.replica.wall_clock().now_ms;
+    let key_response =
+        requests.response_to_get(cx, target, &purpose, &get.options, view, now_ms)?;
+    let response = Response::from(key_response);
     let Some(session) = session else {
         return Ok(response);
     };

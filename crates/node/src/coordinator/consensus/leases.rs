@@ -44,8 +44,8 @@ struct Lease {
 pub(super) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
     by_use: BTreeSet<(Time, LeaseId)>,
-    /// Omits leases that were looked up since their renewal. A rival waits for these, and must
-    /// still find them after they expire.
+    /// Omits leases that were looked up since their renewal. A competing client is waiting for
+    /// those, and must still find them after they expire.
     by_expiry: BTreeSet<(Time, LeaseId)>,
     /// The latest renewal of any lease that was evicted before it expired.
     evicted_up_to: Time,
@@ -58,8 +58,8 @@ impl LeaseTable {
         self.by_expiry.insert((now.after(duration), id));
     }
 
-    /// Returns the time from which a lease ages. An unknown lease may have been evicted. Its first
-    /// lookup fixes that time, so that later evictions do not extend it.
+    /// Returns the time from which a lease's age is measured. An unknown lease may have been
+    /// evicted, so its first lookup pins that time, and later evictions do not extend the lease.
     pub(super) fn look_up(&mut self, id: LeaseId, duration: Duration, now: Time) -> Time {
         let known = self.leases.get(&id);
         let renewed_at = known.map_or(self.evicted_up_to, |lease| lease.renewed_at);

@@ -39,18 +39,19 @@ fn waiter_lease(client: &LockClient) -> Duration {
     holder_lease(client).min(WAITER_LEASE_MAX)
 }
 
-/// Decodes the lock in the view of a key, which has no expired values.
+/// Decodes the lock record from a key's view. The view must not contain expired values.
 pub(super) fn decode_lock(target: &KeyTarget, view: &Record) -> Result<LockRecord, Rejection> {
     if target.policy.values.has_items {
         return Err(target.policy.locks_unsupported(&target.bucket));
     }
-    let shown = target.policy.rules().show(view, 0).map_err(corrupt)?;
-    let Some(VisibleValue::Whole(values)) = shown.map(|shown| shown.content) else {
+    let visible = target.policy.rules().show(view, 0).map_err(corrupt)?;
+    let Some(VisibleValue::Whole(values)) = visible.map(|visible| visible.content) else {
         return Ok(LockRecord::default());
     };
-    let value = decode_value(&values[0].payload).ok();
-    let value = value.filter(|value| value.data.len() <= LockRecord::BYTES_MAX);
-    let record = value.and_then(|value| serde_json::from_slice(&value.data).ok());
+    let record = decode_value(&values[0].payload)
+        .ok()
+        .filter(|value| value.data.len() <= LockRecord::BYTES_MAX)
+        .and_then(|value| serde_json::from_slice(&value.data).ok());
     record.ok_or_else(|| {
         Rejection::Conflict(format!(
             "key '{}' is not a lock; use another key",
@@ -60,8 +61,8 @@ pub(super) fn decode_lock(target: &KeyTarget, view: &Record) -> Result<LockRecor
 }
 
 impl Lock<'_> {
-    /// Executes an operation. Also returns the write that stores its result, if it needs one. That
-    /// write will get the fencing token `token`.
+    /// Executes an operation. Returns its outcome, and the write that persists the lock if one is
+    /// needed. `token` is the fencing token that this write will receive.
     pub(super) fn execute(
         mut self,
         operation: &LockOperation,
@@ -73,8 +74,8 @@ impl Lock<'_> {
             LockOperation::Renew(id) => self.renew(id),
             LockOperation::Release(id) => self.release(id),
         };
-        let writes = self.record != before || matches!(outcome, LockOutcome::Acquired { .. });
-        Ok((outcome, writes.then(|| self.write())))
+        let needs_write = self.record != before || matches!(outcome, LockOutcome::Acquired { .. });
+        Ok((outcome, needs_write.then(|| self.persist_action())))
     }
 
     fn acquire(
@@ -88,8 +89,9 @@ impl Lock<'_> {
             .clients()
             .any(|other| other.id == client.id && other != client)
         {
-            let why = "lock client id already in use with a different name or lease; use a new id";
-            return Err(Rejection::Conflict(why.to_owned()));
+            let reason =
+                "lock client id already in use with a different name or lease; use a new id";
+            return Err(Rejection::Conflict(reason.to_owned()));
         }
         self.restart_lease(client);
         self.remove_expired_waiters();
@@ -113,22 +115,30 @@ impl Lock<'_> {
         Ok(LockOutcome::Acquired { token })
     }
 
-    /// Describes the live clients ahead of this one. `None` if it may hold the lock.
+    /// Describes the live clients queued ahead of `client`, or returns `None` if it may take the
+    /// lock.
     fn blockers_of(&mut self, client: &LockClient) -> Option<LockContention> {
-        let holder = self
+        let live_holder = self
             .record
             .holder
             .clone()
-            .filter(|it| !self.remaining(it, holder_lease(it)).is_zero());
-        let holder = holder.iter().map(|it| (it, holder_lease(it)));
-        let waiters = self.record.waiters.iter().map(|it| (it, waiter_lease(it)));
-        let mut ahead = holder.chain(waiters).take_while(|(it, _)| *it != client);
+            .filter(|holder| !self.remaining_lease(holder, holder_lease(holder)).is_zero());
+        let waiters = self
+            .record
+            .waiters
+            .iter()
+            .map(|waiter| (waiter, waiter_lease(waiter)));
+        let mut ahead = live_holder
+            .iter()
+            .map(|holder| (holder, holder_lease(holder)))
+            .chain(waiters)
+            .take_while(|(other, _)| *other != client);
         let first = ahead.next()?;
         let (predecessor, lease) = ahead.last().unwrap_or(first);
         let holder = first.0.name.clone();
         let predecessor = predecessor.clone();
         let heartbeat = waiter_lease(client) / HEARTBEATS_PER_LEASE;
-        let retry_after = self.remaining(&predecessor, lease).min(heartbeat);
+        let retry_after = self.remaining_lease(&predecessor, lease).min(heartbeat);
         Some(LockContention {
             holder,
             predecessor: Some(predecessor.id),
@@ -137,7 +147,7 @@ impl Lock<'_> {
     }
 
     fn renew(&mut self, id: &str) -> LockOutcome {
-        let Some(holder) = self.record.holder.clone().filter(|it| it.id == id) else {
+        let Some(holder) = self.record.holder.clone().filter(|holder| holder.id == id) else {
             return LockOutcome::NotHeld;
         };
         self.restart_lease(&holder);
@@ -156,7 +166,10 @@ impl Lock<'_> {
 
     fn remove_expired_waiters(&mut self) {
         for waiter in std::mem::take(&mut self.record.waiters) {
-            if self.remaining(&waiter, waiter_lease(&waiter)).is_zero() {
+            if self
+                .remaining_lease(&waiter, waiter_lease(&waiter))
+                .is_zero()
+            {
                 self.forget_lease(&waiter.id);
             } else {
                 self.record.waiters.push(waiter);
@@ -164,8 +177,8 @@ impl Lock<'_> {
         }
     }
 
-    /// An upper bound of the time for which a client may still rely on its lease.
-    fn remaining(&mut self, client: &LockClient, lease: Duration) -> Duration {
+    /// Returns an upper bound on how long a client may still rely on its lease.
+    fn remaining_lease(&mut self, client: &LockClient, lease: Duration) -> Duration {
         let id = LeaseId::new(self.target, &client.id);
         let renewed = self.leases.look_up(id, holder_lease(client), self.now);
         lease.saturating_sub(self.now.since(renewed.max(self.term_began)))
@@ -182,7 +195,7 @@ impl Lock<'_> {
 
     /// The write that stores the lock. It has no TTL, because leases must not depend on wall
     /// clocks.
-    fn write(&self) -> Action {
+    fn persist_action(&self) -> Action {
         if self.record.clients().next().is_none() {
             return Action::Delete;
         }
@@ -191,7 +204,10 @@ impl Lock<'_> {
             content_type: Some("application/json".to_owned()),
             ..Value::new(json)
         };
-        let lifetime = Some(ExpirySpec::Unlimited);
-        Action::Put(vec![NewValue { value, lifetime }])
+        let expiry = Some(ExpirySpec::Unlimited);
+        Action::Put(vec![NewValue {
+            value,
+            lifetime: expiry,
+        }])
     }
 }

@@ -105,8 +105,10 @@ impl ProposerTable {
 
     /// Queues a request that is new or has finished its quorum reads.
     fn enqueue(&mut self, vnode: VnodeId, request: RequestId) {
-        let new = || Box::new(Proposer::new(vnode));
-        self.all.entry(vnode).or_insert_with(new).enqueue(request);
+        self.all
+            .entry(vnode)
+            .or_insert_with(|| Box::new(Proposer::new(vnode)))
+            .enqueue(request);
         self.due.insert(vnode);
     }
 
@@ -135,14 +137,18 @@ impl ProposerTable {
 }
 
 impl Coordinator {
-    /// Whether this node has a round or a request for a linearizable vnode that `which` selects.
-    pub(crate) fn proposes_for(&self, which: impl Fn(VnodeId) -> bool) -> bool {
+    /// Whether this node has a Paxos round or a linearizable request in flight for any vnode that
+    /// matches `predicate`.
+    pub(crate) fn has_consensus_in_flight(&self, predicate: impl Fn(VnodeId) -> bool) -> bool {
         let requests = self
             .requests
             .keys()
             .filter_map(|id| self.consensus_state(*id));
         let rounds = self.proposers.rounds.values().copied();
-        requests.map(ConsensusState::vnode).chain(rounds).any(which)
+        requests
+            .map(ConsensusState::vnode)
+            .chain(rounds)
+            .any(predicate)
     }
 
     /// Advances the proposers with pending work, or returns `None` if there are none. Returns the

@@ -36,11 +36,12 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Proposer {
     vnode: VnodeId,
     term: Option<Term>,
-    /// Whether the ballot of the term is believed to be the highest.
+    /// Whether the term's ballot is believed to be the highest.
     has_ballot: bool,
-    /// Whether the replica has all entries that left the log before the term (rule L5).
+    /// Whether the local replica has all entries that were truncated from the log before this term
+    /// (rule L5).
     is_caught_up: bool,
-    /// Whether the term waits until the records of its adopted log are in memory.
+    /// Whether the term is waiting for the records of its adopted log to be prefetched.
     awaits_prefetch: bool,
     round: Option<Round>,
     /// The retransmission backoff carried over from the last successful round.
@@ -124,7 +125,8 @@ impl Proposer {
 
     /// Like [`Proposer::drop_ballot`], but ignores all votes for the round in flight.
     pub(super) fn discard_round(&mut self) {
-        (self.round, self.has_ballot) = (None, false);
+        self.round = None;
+        self.has_ballot = false;
     }
 
     /// The requests that wait for this proposer.
@@ -166,7 +168,7 @@ impl Proposer {
         if self.has_ballot {
             self.begin_accept(cx, requests)
         } else {
-            self.forget_ended(requests);
+            self.drop_completed_requests(requests);
             self.begin_prepare(cx)
         }
     }
@@ -181,7 +183,7 @@ impl Proposer {
         };
         if round.remove_stale_buckets(cx) {
             for id in self.term.iter().flat_map(Term::waiting) {
-                requests.end_if_stale(cx, id);
+                requests.fail_if_bucket_changed(cx, id);
             }
         }
         let is_overdue = round.wake_at() <= cx.now;
@@ -192,7 +194,7 @@ impl Proposer {
             return Ok(());
         }
         let round = self.round.take().expect("the round was just advanced");
-        self.silences = round.silences_to_keep(cx.now);
+        self.silences = round.backoff_to_carry_over(cx.now);
         match (round.phase(), &mut self.term) {
             (Phase::Prepare { .. }, _) => self.on_promised(cx, requests, round),
             (Phase::Accept { .. }, Some(term)) => {
@@ -200,7 +202,7 @@ impl Proposer {
                     requests.explain_round(id, &round);
                 }
                 for id in term.on_accepted(cx.now) {
-                    requests.respond_to_confirmed(cx, id, &round);
+                    requests.respond_after_round(cx, id, &round);
                 }
             }
             (Phase::Accept { .. }, None) => unreachable!("only a term proposes"),
@@ -208,9 +210,10 @@ impl Proposer {
         Ok(())
     }
 
-    /// Records the cause of a retransmission in waiting requests. Abandons a round without any.
+    /// Records the acceptors' rejection cause in the waiting requests, and abandons an expired
+    /// round that no request is waiting for.
     fn on_round_overdue(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
-        self.forget_ended(requests);
+        self.drop_completed_requests(requests);
         let Some(round) = &self.round else { return };
         round.log_overdue(cx);
         for id in self.requests() {
@@ -218,7 +221,8 @@ impl Proposer {
                 state.rejected_for = round.rejected_for();
             }
         }
-        // The next term would transfer a large log again, and so might never finish it.
+        // Never abandon a large log: the next term would restart its transfer, which might then
+        // never finish.
         let is_expired = cx.now.since(round.began()) >= ROUND_TIME_MAX && !round.has_large_log();
         if is_expired && self.requests().next().is_none() {
             self.discard_round();
@@ -228,7 +232,7 @@ impl Proposer {
 
     /// Drops completed requests. Ownership may have moved since, and they must not cause this node
     /// to preempt the new owner.
-    fn forget_ended(&mut self, requests: &Coordinator) {
+    fn drop_completed_requests(&mut self, requests: &Coordinator) {
         let is_alive = |id: &RequestId| requests.deadline_of(*id).is_some();
         self.arrived.retain(is_alive);
         self.ready.retain(is_alive);
@@ -265,7 +269,8 @@ impl Proposer {
         for id in self.requests() {
             requests.explain_round(id, &round);
         }
-        let (ballot, greatest) = (round.phase().ballot(), round.into_greatest());
+        let ballot = round.phase().ballot();
+        let greatest = round.into_greatest_proposal();
         let term = self.term.as_mut();
         if !term.is_some_and(|term| term.continue_with(ballot, &greatest)) {
             if self
@@ -285,12 +290,16 @@ impl Proposer {
                 ballot = ballot.round
             );
         }
-        (self.has_ballot, self.was_rejected) = (true, false);
+        self.has_ballot = true;
+        self.was_rejected = false;
     }
 
     /// Starts quorum reads for the newly arrived requests that need them (rule L5).
     fn catch_up(&mut self, cx: &mut NodeContext, requests: &mut Coordinator) {
-        let Some(term) = self.term.as_ref().filter(|_| !self.arrived.is_empty()) else {
+        if self.arrived.is_empty() {
+            return;
+        }
+        let Some(term) = &self.term else {
             return;
         };
         self.is_caught_up = self.is_caught_up || cx.has_caught_up(self.vnode, term.began());
@@ -307,8 +316,8 @@ impl Proposer {
         cx: &mut NodeContext,
         requests: &mut Coordinator,
     ) -> Result<(), RoundFailure> {
-        let (vnode, term) = (self.vnode, self.term.as_mut());
-        let term = term.expect("a ballot belongs to a term");
+        let vnode = self.vnode;
+        let term = self.term.as_mut().expect("a ballot belongs to a term");
         if self.awaits_prefetch || (self.ready.is_empty() && !term.needs_round(cx.now)) {
             return Ok(());
         }
@@ -348,14 +357,15 @@ impl Proposer {
         let round = self.round.as_ref();
         let was_preparing =
             round.is_some_and(|round| matches!(round.phase(), Phase::Prepare { .. }));
-        let took = round.map_or(Duration::ZERO, |round| cx.now.since(round.began()));
-        let pause_max = (took * PAUSE_ROUNDS_MAX).clamp(PAUSE_MIN, PAUSE_MAX);
-        // A first `Prepare` is usually too low only because this node has missed the last ballot.
+        let elapsed = round.map_or(Duration::ZERO, |round| cx.now.since(round.began()));
+        let pause_max = (elapsed * PAUSE_ROUNDS_MAX).clamp(PAUSE_MIN, PAUSE_MAX);
+        // Retry a first rejected `Prepare` without backoff, because this node has usually just
+        // missed the last ballot.
         if std::mem::replace(&mut self.was_rejected, true) || !was_preparing {
             self.prepare_at = cx.now.after(cx.rng.random_range(PAUSE_MIN..=pause_max));
         }
         self.discard_round();
-        self.forget_ended(requests);
+        self.drop_completed_requests(requests);
         if was_preparing || self.requests().next().is_none() {
             return;
         }
@@ -397,12 +407,16 @@ impl Proposer {
             has_unchosen_entries = term.has_unchosen()
         );
         if term.has_unchosen() {
-            // The dots of these entries may never be merged. They must leave no gap in any clock.
+            // The dots of these entries may never be merged, so switch to a new actor to avoid a
+            // permanent gap in the dot clocks.
             cx.replica.renew_actor(self.vnode);
         }
-        let again = term.waiting().filter(|id| requests.restart(cx, *id));
-        let mut again = Vec::from_iter(again.chain(self.ready.drain(..)));
-        again.append(&mut self.arrived);
-        self.arrived = again;
+        let mut requeued: Vec<_> = term
+            .waiting()
+            .filter(|id| requests.reset_after_term(cx, *id))
+            .chain(self.ready.drain(..))
+            .collect();
+        requeued.append(&mut self.arrived);
+        self.arrived = requeued;
     }
 }

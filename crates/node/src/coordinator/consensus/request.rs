@@ -1,5 +1,5 @@
-//! A client's request in a linearizable bucket, at the owner of its key: its state, the quorum
-//! reads before its execution, and its response.
+//! A client request in a linearizable bucket, as the key's owner tracks it: its state, the quorum
+//! reads that precede its execution, and its response.
 
 use quorate_causal::Record;
 use quorate_protocol::{
@@ -19,7 +19,7 @@ use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{check_group, targets_of};
 use crate::coordinator::write::pre_read::READS_MAX;
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::{Coordinator, KeyRead, KeyReadResult, RequestKind};
+use crate::coordinator::{Coordinator, KeyRead, RequestKind};
 use crate::small_map::SmallMap;
 
 /// The state of a get or write that waits for the proposer of its vnode.
@@ -27,9 +27,10 @@ pub(crate) struct ConsensusState {
     pub(crate) request: Request,
     /// One per key, resolved when the request arrived.
     pub(super) targets: Vec<KeyTarget>,
-    /// Whether the response needs a session token. The guarantees of a session hold anyway.
+    /// Whether the response needs a session token. Linearizability already implies the session
+    /// guarantees.
     pub(super) is_in_session: bool,
-    /// Whether no other primary accepts the request.
+    /// Whether all other primaries have declined the request.
     pub(super) is_last_resort: bool,
     /// The term in which the latest quorum reads began.
     read_in: Option<Ballot>,
@@ -62,8 +63,8 @@ impl ConsensusState {
 
     /// Replaces a read that was restarted after a layout change.
     pub(crate) fn replace_read(&mut self, from: RequestId, to: RequestId) {
-        if let Some(at) = self.reads.remove(&from) {
-            self.reads.insert(to, at);
+        if let Some(index) = self.reads.remove(&from) {
+            self.reads.insert(to, index);
         }
     }
 
@@ -94,7 +95,9 @@ impl Coordinator {
         cx: &mut NodeContext,
         req: KeyRequest,
     ) -> Result<(), Rejection> {
-        let (target, request, is_in_session) = (req.target, req.request, req.session.is_some());
+        let target = req.target;
+        let request = req.request;
+        let is_in_session = req.session.is_some();
         let vnode = target.vnode;
         let targets = match &request {
             Request::Write(write) => targets_of(cx, target, is_in_session, write)?,
@@ -146,18 +149,21 @@ impl Coordinator {
         {
             let target = cx.updated_target(target).unwrap_or_else(|| target.clone());
             let options = state.request.options().copied().unwrap_or_default();
-            let (at, is_one) = (state.next_read, state.targets.len() == 1);
+            let index = state.next_read;
+            let is_single_key = state.targets.len() == 1;
             state.next_read += 1;
             let mut request_cx = self.requests[&id].request_cx.clone();
             request_cx.began = cx.now;
-            request_cx.explain_log = request_cx.explain_log.filter(|_| is_one);
+            if !is_single_key {
+                request_cx.explain_log = None;
+            }
             let requirements = QuorumRequirements::new(&target, &options, None).read();
             match requirements.and_then(|requirements| {
                 self.read(cx, request_cx, target, requirements, ReadPurpose::Write(id))
             }) {
                 Ok(read) => {
                     if let Some(state) = self.consensus_state_mut(id) {
-                        state.reads.insert(read, at);
+                        state.reads.insert(read, index);
                     }
                 }
                 Err(rejection) => self.finish(cx, id, Response::Rejected(rejection)),
@@ -168,21 +174,23 @@ impl Coordinator {
     /// Merges a completed quorum read into the local replica. This is safe because records contain
     /// only chosen deltas.
     pub(crate) fn on_catch_up_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
-        let id = read.of;
-        if let Some(state) = self.requests.get_mut(&id).filter(|_| read.log.is_some()) {
+        let id = read.parent;
+        if read.log.is_some()
+            && let Some(state) = self.requests.get_mut(&id)
+        {
             state.request_cx.explain_log = read.log;
         }
         let Some(state) = self.consensus_state_mut(id) else {
             return;
         };
-        let Some(at) = state.reads.remove(&read.read) else {
+        let Some(index) = state.reads.remove(&read.read) else {
             return;
         };
-        let (vnode, target) = (state.vnode(), &state.targets[at]);
-        let merge = |found: KeyReadResult| {
-            merge_read(cx, target, &found.record).map_err(Response::Rejected)
-        };
-        let merged = read.found.and_then(merge);
+        let vnode = state.vnode();
+        let target = &state.targets[index];
+        let merged = read
+            .found
+            .and_then(|found| merge_read(cx, target, &found.record).map_err(Response::Rejected));
         match merged {
             Err(response) => self.finish(cx, id, response),
             Ok(()) if state.next_read < state.targets.len() => self.read_next_keys(cx, id),
@@ -191,15 +199,15 @@ impl Coordinator {
         }
     }
 
-    /// Handles the end of the term that executed a request. A write in its log has an unknown
-    /// outcome. Returns whether the request must be re-executed.
-    pub(super) fn restart(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    /// Resets a request after the term that executed it has ended. A write that was already logged
+    /// fails with an unknown outcome instead. Returns whether the request must be re-executed.
+    pub(super) fn reset_after_term(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(state) = self.consensus_state_mut(id) else {
             return false;
         };
         if state.is_logged() {
-            let unknown = state.quorum_failure(QuorumFailure::Unreachable);
-            self.finish(cx, id, unknown);
+            let response = state.quorum_failure(QuorumFailure::Unreachable);
+            self.finish(cx, id, response);
             return false;
         }
         state.outcome = None;
@@ -207,13 +215,15 @@ impl Coordinator {
     }
 
     /// Fails a request that was executed on an outdated bucket generation.
-    pub(super) fn end_if_stale(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let stale = |target: &KeyTarget| cx.buckets.reject_stale(target.id, target.vnode.keyspace);
+    pub(super) fn fail_if_bucket_changed(&mut self, cx: &mut NodeContext, id: RequestId) {
         if let Some(state) = self.consensus_state_mut(id)
-            && let Some(rejection) = state.targets.iter().find_map(stale)
+            && let Some(rejection) = state
+                .targets
+                .iter()
+                .find_map(|target| cx.buckets.reject_stale(target.id, target.vnode.keyspace))
         {
             state.rejected_for = Some(QuorumFailureCause::BucketDropped);
-            if self.restart(cx, id) {
+            if self.reset_after_term(cx, id) {
                 self.finish(cx, id, Response::Rejected(rejection));
             }
         }
@@ -225,7 +235,7 @@ impl Coordinator {
         let Some(log) = state.and_then(|state| state.request_cx.explain_log.as_mut()) else {
             return;
         };
-        let what = match round.phase() {
+        let description = match round.phase() {
             Phase::Prepare { ballot, .. } => format!("promised ballot {}", ballot.round),
             Phase::Accept { proposal, .. } if proposal.log.is_empty() => {
                 format!("ballot {} confirmed", proposal.ballot.round)
@@ -239,13 +249,13 @@ impl Coordinator {
             ),
         };
         for (node, at) in round.votes() {
-            log.voted(at, node, &what);
+            log.record_vote(at, node, &description);
         }
     }
 
     /// Responds to a request whose last round has succeeded. A write that requires more than a
     /// majority continues as an ordinary write, because its deltas are chosen.
-    pub(super) fn respond_to_confirmed(
+    pub(super) fn respond_after_round(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
@@ -283,9 +293,11 @@ impl Coordinator {
 /// If the replica rejects a value that it stored before. A missing-value check then determines
 /// whether the value was deleted or lost.
 fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result<(), Rejection> {
-    let (vnode, bucket, key) = (target.vnode, target.id, target.key_bytes());
-    // The execution rejects a request whose vnode has moved, or whose bucket was dropped.
-    if read.is_empty() || !cx.is_replica(vnode) || !cx.may_touch(bucket, vnode.keyspace) {
+    let vnode = target.vnode;
+    let bucket = target.id;
+    let key = target.key_bytes();
+    // If the vnode has moved or the bucket was dropped, the request is rejected when it executes.
+    if read.is_empty() || !cx.is_replica(vnode) || !cx.is_accessible(bucket, vnode.keyspace) {
         return Ok(());
     }
     if read
@@ -296,13 +308,17 @@ fn merge_read(cx: &mut NodeContext, target: &KeyTarget, read: &Record) -> Result
     }
     let merge = MergeRequest::new(vnode, bucket, key.clone(), read.encode());
     cx.replica.merge_chosen(&merge)?;
-    let own = cx.replica.load_cached(vnode, bucket, &key)?;
+    let local = cx.replica.load_cached(vnode, bucket, &key)?;
     let now_ms = cx.replica.wall_clock().now_ms;
-    let unexpired = read.live().iter().filter(|value| !value.is_expired(now_ms));
-    let is_missing = |dot| own.find(dot).is_none() && !own.tombstones().contains(dot);
-    if unexpired.map(|value| value.range.dot).any(is_missing) {
-        let why = "consistency check in progress for a missing value";
-        return Err(Rejection::Recovering(why.to_owned()));
+    let has_missing_value = read
+        .live()
+        .iter()
+        .filter(|value| !value.is_expired(now_ms))
+        .map(|value| value.range.dot)
+        .any(|dot| local.find(dot).is_none() && !local.tombstones().contains(dot));
+    if has_missing_value {
+        let reason = "consistency check in progress for a missing value";
+        return Err(Rejection::Recovering(reason.to_owned()));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ const AFTER_SILENCE: Backoff = Backoff::from_millis(400, 1_000);
 const SILENCE_PER_BYTE: Duration = Duration::from_micros(10);
 
 /// The backoff factor and step limit for large logs. The longest timeout suits a 1 KB/s link. With
-/// a factor of 2, one round would send five copies at 5 KB/s.
+/// a factor of 2, a round would transmit the log five times on a 5 KB/s link.
 const SILENCE_FACTOR: u32 = 10;
 const SILENCES_MAX: u32 = 2;
 
@@ -37,7 +37,8 @@ pub(super) enum RoundFailure {
     Preempted(Ballot),
     /// This node cannot be the proposer.
     Rejected(Rejection),
-    /// Acceptors have rejected a large log twice. A `Prepare` finds out cheaply when they can vote.
+    /// Acceptors have rejected a large log twice. A `Prepare` is a cheaper way to detect when they
+    /// can vote again.
     LargeLogRejected,
 }
 
@@ -58,18 +59,19 @@ pub(super) struct Round {
     votes: SmallMap<NodeId, Time>,
     /// The size of the log in the `Accept`, or of the largest one that an acceptor has reported.
     log_bytes: u32,
-    /// The acceptors whose replies are outstanding, each with `log_bytes` as of its request.
+    /// The acceptors with outstanding replies, each with the value of `log_bytes` when it was
+    /// contacted.
     in_flight: SmallMap<NodeId, u32>,
     /// When the request was last sent.
     sent_at: Time,
     /// The reply deadline, and the number of timeouts so far with a large log.
     silent_at: Time,
     silences: u32,
-    /// Why acceptors have rejected, if any has.
+    /// The cause of the acceptors' rejections, if any.
     rejected_for: Option<QuorumFailureCause>,
     /// Whether an acceptor has reported that a bucket of the round was dropped or flushed.
     has_stale_bucket: bool,
-    /// The greatest proposal in the promises.
+    /// The greatest accepted proposal reported in the promises.
     greatest: Proposal,
     failure: Option<RoundFailure>,
     resend_at: Time,
@@ -84,8 +86,10 @@ impl Round {
         ballot: Ballot,
         quorum: QuorumSpec,
     ) -> Result<Round, RoundFailure> {
-        let own = cx.replica.acceptor_row(vnode);
-        let greatest = own.map(|row| row.accepted.clone()).unwrap_or_default();
+        let local_row = cx.replica.acceptor_row(vnode);
+        let greatest = local_row
+            .map(|row| row.accepted.clone())
+            .unwrap_or_default();
         let phase = Phase::Prepare {
             ballot,
             known: greatest.version(),
@@ -95,8 +99,9 @@ impl Round {
         Ok(Round { greatest, ..round })
     }
 
-    /// Starts a round. This node votes before it sends anything (rule L4). It has merged the chosen
-    /// entries already. `silences` is [`Round::silences_to_keep`] of the previous round.
+    /// Starts a round. This node votes before it sends anything (rule L4), and must already have
+    /// merged the chosen entries. `silences` is the backoff from the previous round; see
+    /// [`Round::backoff_to_carry_over`].
     pub(super) fn begin(
         cx: &mut NodeContext,
         request: ConsensusRequest,
@@ -139,7 +144,7 @@ impl Round {
         if self.silent_at <= cx.now {
             self.silences += u32::from(self.has_large_log() && !self.in_flight.is_empty());
             self.in_flight.clear();
-            self.restart_silence_timer(cx.now);
+            self.restart_retransmission_timer(cx.now);
         }
         for node in cx.primaries(self.request.vnode) {
             let is_needed = node != cx.config.me && !self.votes.contains_key(&node);
@@ -157,9 +162,9 @@ impl Round {
         self.resend_at = self.silent_at;
     }
 
-    fn restart_silence_timer(&mut self, now: Time) {
-        let for_size = self.transfer_time(self.silences);
-        self.silent_at = now.after(AFTER_SILENCE.delay(self.resends) + for_size);
+    fn restart_retransmission_timer(&mut self, now: Time) {
+        let transfer_time = self.transfer_time(self.silences);
+        self.silent_at = now.after(AFTER_SILENCE.delay(self.resends) + transfer_time);
     }
 
     /// The time allowed for the transfer of the log after this many timeouts.
@@ -167,16 +172,17 @@ impl Round {
         SILENCE_PER_BYTE * self.log_bytes * SILENCE_FACTOR.pow(silences.min(SILENCES_MAX))
     }
 
-    /// The backoff for the next round, once this one has succeeded (as in Karn's algorithm). A
-    /// prompt vote for the last copy resets it: the link is fast, and earlier copies were lost.
-    pub(super) fn silences_to_keep(&self, now: Time) -> u32 {
+    /// Returns the backoff to carry over to the next round once this one has succeeded, as in
+    /// Karn's algorithm. A prompt vote after the last transmission resets it, because the link is
+    /// then fast and the earlier transmissions were lost.
+    pub(super) fn backoff_to_carry_over(&self, now: Time) -> u32 {
         let is_prompt = now.since(self.sent_at) <= AFTER_SILENCE.delay(0) + self.transfer_time(0);
         if is_prompt { 0 } else { self.silences }
     }
 
     /// Fetches a large log from an acceptor, with a timeout that allows for the transfer.
     fn request_large_log(&mut self, cx: &mut NodeContext, from: NodeId, bytes: u32) {
-        // A report about an earlier copy of the request must not cause a second transfer.
+        // A reply to an earlier transmission of the request must not trigger a second transfer.
         if self
             .in_flight
             .get(&from)
@@ -186,7 +192,7 @@ impl Round {
             self.log_bytes = self.log_bytes.max(bytes);
             *bytes_max = self.log_bytes;
             self.in_flight.remove(&from);
-            self.restart_silence_timer(cx.now);
+            self.restart_retransmission_timer(cx.now);
             self.send(cx);
         }
     }
@@ -217,8 +223,8 @@ impl Round {
         self.votes.iter().map(|(node, at)| (*node, *at))
     }
 
-    /// The greatest proposal in the promises of a `Prepare` round.
-    pub(super) fn into_greatest(self) -> Proposal {
+    /// Returns the greatest accepted proposal reported in the promises of a `Prepare` round.
+    pub(super) fn into_greatest_proposal(self) -> Proposal {
         self.greatest
     }
 
@@ -297,13 +303,13 @@ impl Round {
         missing.join(", ")
     }
 
-    /// Why acceptors have rejected, if any has.
+    /// The cause of the acceptors' rejections, if any.
     pub(super) fn rejected_for(&self) -> Option<QuorumFailureCause> {
         self.rejected_for
     }
 
-    /// Continues without the buckets that an acceptor has reported as stale. Returns whether there
-    /// was such a report. The caller must then end their requests.
+    /// Removes stale buckets from the round if an acceptor has reported one. Returns whether one
+    /// was reported, in which case the caller must fail the affected requests.
     pub(super) fn remove_stale_buckets(&mut self, cx: &NodeContext) -> bool {
         if self.has_stale_bucket
             && let Phase::Accept { buckets, .. } = &mut self.request.phase
@@ -340,8 +346,8 @@ impl Round {
             if sends_log && self.has_large_log() && self.resends > 0 {
                 return Err(RoundFailure::LargeLogRejected);
             }
-            let soon = cx.now.after(AFTER_REJECTION.delay(self.resends));
-            self.resend_at = self.resend_at.min(soon);
+            let retry_at = cx.now.after(AFTER_REJECTION.delay(self.resends));
+            self.resend_at = self.resend_at.min(retry_at);
         }
         if self.resend_at <= cx.now {
             if let Phase::Accept { uses_reserve, .. } = &mut self.request.phase {

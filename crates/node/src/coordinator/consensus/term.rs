@@ -1,4 +1,5 @@
-//! A term: the replicated log of one vnode, for as long as one proposer knows all of it.
+//! A proposer's term: a period during which one proposer knows the entire replicated log of a
+//! vnode.
 //!
 //! Each `Accept` round merges the entries chosen by the previous round and proposes new ones. The
 //! log therefore holds at most two rounds of entries, and a request waits at most two rounds.
@@ -10,8 +11,8 @@ use quorate_protocol::{Ballot, BucketId, KeyChange, LogEntry, Phase, Proposal, R
 
 use crate::time::Time;
 
-/// How long an idle proposer waits before it sends the truncated log. Usually the next request
-/// comes sooner, and its round does that.
+/// How long an idle proposer waits before it announces a log truncation. Usually another request
+/// arrives sooner, and its round carries the truncation.
 const TRUNCATE_AFTER: Duration = Duration::from_millis(250);
 
 /// The log size, in bytes, at which a round stops taking requests.
@@ -22,7 +23,7 @@ const LOG_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Term {
     /// The first ballot. It identifies the term.
     id: Ballot,
-    /// When the promises for the first ballot were complete.
+    /// When the first ballot received a quorum of promises.
     began: Time,
     proposal: Proposal,
     /// The size of the log, in bytes.
@@ -95,7 +96,8 @@ impl Term {
         self.log_bytes < LOG_BYTES_MAX
     }
 
-    /// Takes the next sequence number, and appends an entry unless there are no changes.
+    /// Allocates and returns the next sequence number. Appends a log entry unless `changes` is
+    /// empty.
     pub(super) fn append(&mut self, changes: Vec<KeyChange>, now_ms: u64) -> u64 {
         self.proposal.sequence = self.next_sequence(now_ms);
         if !changes.is_empty() {
@@ -108,7 +110,7 @@ impl Term {
 
     /// Holds back the response of a request until the next round succeeds (rule L7). A response
     /// that depends on entries that are not chosen yet also waits for the round that merges them.
-    pub(super) fn hold_back(&mut self, request: RequestId, depends_on_unchosen: bool) {
+    pub(super) fn defer_response(&mut self, request: RequestId, depends_on_unchosen: bool) {
         self.waiting[usize::from(depends_on_unchosen)].push(request);
     }
 
@@ -141,7 +143,7 @@ impl Term {
         self.truncate_at
     }
 
-    /// The message of the next round.
+    /// Builds the `Accept` message for the next round.
     pub(super) fn next_round(&mut self) -> Phase {
         self.truncate_at = None;
         Phase::Accept {

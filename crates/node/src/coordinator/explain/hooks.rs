@@ -35,9 +35,9 @@ impl Coordinator {
         if !req.request.explains() {
             return begin(self, cx, req);
         }
-        let mut log = ExplainLog::of_request(cx, req.request_cx.began, &req.target, &req.request);
+        let mut log = ExplainLog::for_request(cx, req.request_cx.began, &req.target, &req.request);
         if let Some(waited) = req.request_cx.disk_wait {
-            log.waited_for_disk(cx.now, cx.config.me, waited);
+            log.record_disk_wait(cx.now, cx.config.me, waited);
         }
         req.request_cx.explain_log = Some(Box::new(log));
         let request_cx = req.request_cx.clone();
@@ -53,38 +53,38 @@ impl Coordinator {
 
 impl ExplainLog {
     /// Records the quorums of a write, including the read quorums if it reads first.
-    pub(crate) fn planned(&mut self, plan: &WritePlan, has_reads: bool) {
+    pub(crate) fn record_plan(&mut self, plan: &WritePlan, has_reads: bool) {
         let requirements = QuorumRequirements::new(plan.target(), &plan.options, None);
         self.explanation.needed = requirements.describe(has_reads, true);
     }
 
     /// Records the local replica's result for the first key of a write.
-    pub(crate) fn applied_locally(
+    pub(crate) fn record_local_write(
         &mut self,
         cx: &NodeContext,
         target: &KeyTarget,
         result: &WriteResult,
     ) {
         if let Ok(delta) = Record::decode(&result.delta) {
-            self.sent(cx.now, cx.config.me, &delta);
+            self.record_write_sent(cx.now, cx.config.me, &delta);
             if target.policy.values.has_siblings {
-                self.put_siblings(&result.record, &delta);
+                self.explain_put_siblings(&result.record, &delta);
             }
         }
     }
 
     /// Records how the first key of a write was just sent to each of the other primaries.
-    pub(crate) fn fanned_out(&mut self, cx: &NodeContext, write: &WriteState) {
+    pub(crate) fn record_fan_out(&mut self, cx: &NodeContext, write: &WriteState) {
         let applied = write.keys[0].applied.as_ref();
-        let Some(delta) = applied.and_then(|it| Record::decode(&it.delta).ok()) else {
+        let Some(delta) = applied.and_then(|change| Record::decode(&change.delta).ok()) else {
             return;
         };
-        let primaries = write.primaries().iter().map(|it| it.node);
+        let primaries = write.primaries().iter().map(|primary| primary.node);
         for node in primaries.filter(|node| *node != cx.config.me) {
             match write.relays.relay_of(node) {
-                Some(relay) => self.sent_through(cx.now, node, relay, &delta),
-                None if cx.is_up(node) => self.sent(cx.now, node, &delta),
-                None => self.unreachable(cx.now, node),
+                Some(relay) => self.record_relayed_write(cx.now, node, relay, &delta),
+                None if cx.is_up(node) => self.record_write_sent(cx.now, node, &delta),
+                None => self.record_unreachable(cx.now, node),
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{
-    Explanation, ReplicaReply, ReplicaTrace, Request, StepKind, TraceStep, timestamp_text,
+    Explanation, ReplicaReply, ReplicaTrace, Request, StepKind, TraceStep, format_timestamp,
 };
 use quorate_ring::NodeId;
 
@@ -20,8 +20,8 @@ use crate::coordinator::read::state::ReplicaQuery;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::time::Time;
 
-/// The maximum number of dots in one step, and of siblings in an explanation. Merges may leave more
-/// siblings than a put may.
+/// The maximum number of dots per step, and of siblings per explanation. Merges can create more
+/// siblings than the limit for puts allows.
 const DOTS_MAX: usize = 256;
 
 /// The events of one request so far.
@@ -42,7 +42,7 @@ struct ReplicaObservation {
 
 impl ExplainLog {
     /// Starts the explanation of a new request.
-    pub(crate) fn of_request(
+    pub(crate) fn for_request(
         cx: &NodeContext,
         began: Time,
         target: &KeyTarget,
@@ -57,8 +57,7 @@ impl ExplainLog {
         let nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
         let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
         let keyspace = target.policy.placement.keyspace();
-        let home = cx.layouts.reading().replication(keyspace).home;
-        let replicas = nodes.iter();
+        let home = cx.layouts.read_layout().replication(keyspace).home;
         let explanation = Explanation {
             coordinator: name(cx.config.me).to_owned(),
             layout_version: cx.layouts.version(),
@@ -67,11 +66,12 @@ impl ExplainLog {
                 .target()
                 .map_or(0, |(bucket, _)| cx.buckets.entry(bucket).generation),
             needed: requirements.describe(!request.is_write(), request.is_write()),
-            replicas: replicas
-                .map(|&node| replica(name(node), region(node)))
+            replicas: nodes
+                .iter()
+                .map(|&node| empty_trace(name(node), region(node)))
                 .collect(),
             keyspace: cx.buckets.keyspace_name(keyspace),
-            home: home.filter(|_| has_several_regions),
+            home: if has_several_regions { home } else { None },
             ..Explanation::default()
         };
         ExplainLog::new(began, explanation, &nodes)
@@ -94,29 +94,29 @@ impl ExplainLog {
     }
 
     /// Records the queries sent to replicas.
-    pub(crate) fn queried(&mut self, now: Time, queries: &[ReplicaQuery]) {
+    pub(crate) fn record_queries(&mut self, now: Time, queries: &[ReplicaQuery]) {
         for query in queries {
-            let what = match (query.in_place_of, query.digest_only) {
+            let description = match (query.in_place_of, query.digest_only) {
                 _ if query.repeats > 0 => "read retried: digest mismatch on fallback",
                 (Some(_), _) => "hint requested",
                 (None, true) => "digest requested",
                 (None, false) => "record requested",
             };
-            self.note(now, query.node, StepKind::ReadSent, what);
+            self.add_step(now, query.node, StepKind::ReadSent, description);
         }
     }
 
     /// Records a replica's reply.
-    pub(crate) fn replied(&mut self, now: Time, from: NodeId, reply: &ReplicaReply) {
+    pub(crate) fn record_reply(&mut self, now: Time, from: NodeId, reply: &ReplicaReply) {
         match reply {
             ReplicaReply::Merged { synced: true } => {
-                self.note(now, from, StepKind::Acknowledged, "stored and synced")
+                self.add_step(now, from, StepKind::Acknowledged, "stored and synced")
             }
             ReplicaReply::Merged { synced: false } => {
-                self.note(now, from, StepKind::Acknowledged, "stored")
+                self.add_step(now, from, StepKind::Acknowledged, "stored")
             }
             ReplicaReply::Digest(digest) => {
-                self.note(now, from, StepKind::Digest, "digest");
+                self.add_step(now, from, StepKind::Digest, "digest");
                 if let Some(observed) = self.observation(from) {
                     observed.digest = Some(Digest(*digest));
                 }
@@ -128,20 +128,20 @@ impl ExplainLog {
                     Record::decode(bytes).ok()
                 };
                 let Some(record) = record else {
-                    return self.note(
+                    return self.add_step(
                         now,
                         from,
                         StepKind::Rejected,
                         "rejected: failed to decode record",
                     );
                 };
-                self.note_record(now, from, StepKind::Record, "record", &record);
+                self.add_step_with_record(now, from, StepKind::Record, "record", &record);
                 if let Some(observed) = self.observation(from) {
                     observed.record = Some(record);
                 }
             }
             ReplicaReply::Rejected(rejection) => {
-                self.note(
+                self.add_step(
                     now,
                     from,
                     StepKind::Rejected,
@@ -153,9 +153,9 @@ impl ExplainLog {
     }
 
     /// Records the time spent waiting for uncached rows.
-    pub(crate) fn waited_for_disk(&mut self, now: Time, me: NodeId, waited: Duration) {
+    pub(crate) fn record_disk_wait(&mut self, now: Time, me: NodeId, waited: Duration) {
         let ms = waited.as_secs_f64() * 1e3;
-        self.note(
+        self.add_step(
             now,
             me,
             StepKind::DiskWait,
@@ -170,7 +170,7 @@ impl ExplainLog {
         if self.observation(node).is_none() {
             self.explanation.replicas.push(ReplicaTrace {
                 fallback_for: Some(name(primary).to_owned()),
-                ..replica(name(node), region)
+                ..empty_trace(name(node), region)
             });
             self.observations.push(ReplicaObservation {
                 node,
@@ -181,87 +181,94 @@ impl ExplainLog {
     }
 
     /// Records a hint sent to a fallback.
-    pub(crate) fn sent_hint(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, StepKind::WriteSent, "hint sent");
+    pub(crate) fn record_hint_sent(&mut self, now: Time, to: NodeId) {
+        self.add_step(now, to, StepKind::WriteSent, "hint sent");
     }
 
     /// Records a write sent to a replica or applied locally.
-    pub(crate) fn sent(&mut self, now: Time, to: NodeId, delta: &Record) {
-        self.note_record(now, to, StepKind::WriteSent, "write sent", delta);
+    pub(crate) fn record_write_sent(&mut self, now: Time, to: NodeId, delta: &Record) {
+        self.add_step_with_record(now, to, StepKind::WriteSent, "write sent", delta);
     }
 
     /// Records a write sent through a relay.
-    pub(crate) fn sent_through(&mut self, now: Time, to: NodeId, relay: NodeId, delta: &Record) {
-        let relay = self.observations.iter().position(|s| s.node == relay);
-        let relay = relay.map_or("a relay", |at| &self.explanation.replicas[at].node);
-        let what = format!("write sent via {relay}");
-        self.note_record(now, to, StepKind::WriteSent, &what, delta);
+    pub(crate) fn record_relayed_write(
+        &mut self,
+        now: Time,
+        to: NodeId,
+        relay: NodeId,
+        delta: &Record,
+    ) {
+        let relay_index = self.observations.iter().position(|s| s.node == relay);
+        let relay_name =
+            relay_index.map_or("a relay", |index| &self.explanation.replicas[index].node);
+        let description = format!("write sent via {relay_name}");
+        self.add_step_with_record(now, to, StepKind::WriteSent, &description, delta);
     }
 
     /// Records that the request was forwarded to another coordinator.
-    pub(crate) fn forwarded(&mut self, now: Time, to: NodeId) {
-        self.note(now, to, StepKind::Forwarded, "forwarded");
+    pub(crate) fn record_forward(&mut self, now: Time, to: NodeId) {
+        self.add_step(now, to, StepKind::Forwarded, "forwarded");
     }
 
     /// Records a disconnect, if the node has a response outstanding.
-    pub(crate) fn lost(&mut self, now: Time, node: NodeId) {
-        let at = self.observations.iter().position(|s| s.node == node);
-        let replica = at.map(|at| &self.explanation.replicas[at]);
+    pub(crate) fn record_disconnect(&mut self, now: Time, node: NodeId) {
+        let index = self.observations.iter().position(|s| s.node == node);
+        let replica = index.map(|index| &self.explanation.replicas[index]);
         let last = replica.and_then(|r| r.steps.last());
         if last.is_some_and(|step| step.kind.awaits_response()) {
-            self.note(now, node, StepKind::Unreachable, "unreachable");
+            self.add_step(now, node, StepKind::Unreachable, "unreachable");
         }
     }
 
     /// Records that the write skipped an unreachable node.
-    pub(crate) fn unreachable(&mut self, now: Time, node: NodeId) {
-        self.note(now, node, StepKind::Unreachable, "unreachable");
+    pub(crate) fn record_unreachable(&mut self, now: Time, node: NodeId) {
+        self.add_step(now, node, StepKind::Unreachable, "unreachable");
     }
 
     /// Records a read repair.
-    pub(crate) fn repaired(&mut self, now: Time, to: NodeId, missing: &Record) {
-        self.note_record(now, to, StepKind::ReadRepair, "read repair sent", missing);
+    pub(crate) fn record_repair(&mut self, now: Time, to: NodeId, missing: &Record) {
+        self.add_step_with_record(now, to, StepKind::ReadRepair, "read repair sent", missing);
     }
 
     /// Explains the merged result of a read: why there are several values, and which values are
     /// hidden because they have expired.
-    pub(crate) fn read_siblings(&mut self, record: &Record, now_ms: u64) {
-        let mut shown = record.clone();
-        shown.hide_expired(now_ms);
-        self.explanation.siblings = match shown.live().len() {
+    pub(crate) fn explain_read_siblings(&mut self, record: &Record, now_ms: u64) {
+        let mut visible = record.clone();
+        visible.hide_expired(now_ms);
+        self.explanation.siblings = match visible.live().len() {
             0 | 1 => Vec::new(),
-            _ => self.sibling_reasons(&shown, record.digest()),
+            _ => self.sibling_reasons(&visible, record.digest()),
         };
         let hidden = record.live().iter().filter(|s| s.is_expired(now_ms));
         for sibling in hidden.take(DOTS_MAX) {
-            let end = timestamp_text(sibling.expiry.at_ms().unwrap_or_default());
+            let expiry = format_timestamp(sibling.expiry.at_ms().unwrap_or_default());
             let dot = sibling.range.dot;
             self.explanation.siblings.push(format!(
-                "version {dot} expired at {end}; purge pending (requires a 1 h grace period and \
-                 all replicas)"
+                "version {dot} expired at {expiry}; purge pending (requires a 1 h grace period \
+                 and all replicas)"
             ));
         }
     }
 
-    /// Explains why each value is live. `digest` is the digest of everything that the read found.
+    /// Explains why each value is live. `digest` is the digest of the read's merged result.
     fn sibling_reasons(&self, record: &Record, digest: Digest) -> Vec<String> {
-        let showing: Vec<(&str, Option<&Record>)> = self
+        let replica_records: Vec<(&str, Option<&Record>)> = self
             .observations
             .iter()
             .zip(&self.explanation.replicas)
             .filter_map(|(observed, replica)| match &observed.record {
-                Some(shown) => Some((replica.node.as_str(), Some(shown))),
+                Some(returned) => Some((replica.node.as_str(), Some(returned))),
                 // A replica with an equal digest has all the values.
                 None if observed.digest == Some(digest) => Some((replica.node.as_str(), None)),
                 None => None,
             })
             .collect();
-        read_sibling_reasons(record, &showing)
+        read_sibling_reasons(record, &replica_records)
     }
 
-    /// Explains why a put's value has siblings. `record` is what the replica has after the put, and
-    /// `delta` is the change that the put made.
-    pub(crate) fn put_siblings(&mut self, record: &Record, delta: &Record) {
+    /// Explains why a put's value has siblings. `record` is the replica's record after the put, and
+    /// `delta` is the put's change.
+    pub(crate) fn explain_put_siblings(&mut self, record: &Record, delta: &Record) {
         self.explanation.siblings = match record.live().len() {
             0 | 1 => Vec::new(),
             _ => put_sibling_reasons(record, delta),
@@ -269,15 +276,15 @@ impl ExplainLog {
     }
 
     /// Finishes the log and returns the explanation.
-    pub(crate) fn finish(mut self, now: Time, up: impl Fn(NodeId) -> bool) -> Explanation {
+    pub(crate) fn finish(mut self, now: Time, is_up: impl Fn(NodeId) -> bool) -> Explanation {
         for (observed, replica) in self.observations.iter().zip(&mut self.explanation.replicas) {
-            replica.up = up(observed.node);
+            replica.up = is_up(observed.node);
         }
-        self.explanation.elapsed_us = self.micros(now);
+        self.explanation.elapsed_us = self.elapsed_micros(now);
         self.explanation
     }
 
-    fn micros(&self, now: Time) -> u64 {
+    fn elapsed_micros(&self, now: Time) -> u64 {
         now.since(self.began).as_micros() as u64
     }
 
@@ -286,58 +293,58 @@ impl ExplainLog {
     }
 
     /// Records a Paxos vote.
-    pub(crate) fn voted(&mut self, now: Time, node: NodeId, what: &str) {
-        self.note(now, node, StepKind::Voted, what);
+    pub(crate) fn record_vote(&mut self, now: Time, node: NodeId, description: &str) {
+        self.add_step(now, node, StepKind::Voted, description);
     }
 
     /// Adds a step without a record.
-    fn note(&mut self, now: Time, node: NodeId, kind: StepKind, what: &str) {
-        self.step(now, node, kind, what, Vec::new(), 0);
+    fn add_step(&mut self, now: Time, node: NodeId, kind: StepKind, description: &str) {
+        self.push_step(now, node, kind, description, Vec::new(), 0);
     }
 
-    fn note_record(
+    fn add_step_with_record(
         &mut self,
         now: Time,
         node: NodeId,
         kind: StepKind,
-        what: &str,
+        description: &str,
         record: &Record,
     ) {
-        self.step(
+        self.push_step(
             now,
             node,
             kind,
-            what,
+            description,
             dots_of(record),
-            intervals(record.tombstones()),
+            interval_count(record.tombstones()),
         );
     }
 
-    fn step(
+    fn push_step(
         &mut self,
         now: Time,
         node: NodeId,
         kind: StepKind,
-        what: &str,
+        description: &str,
         dots: Vec<String>,
         tombstone_intervals: u32,
     ) {
-        let at_us = self.micros(now);
-        if let Some(at) = self.observations.iter().position(|s| s.node == node) {
+        let at_us = self.elapsed_micros(now);
+        if let Some(index) = self.observations.iter().position(|s| s.node == node) {
             let step = TraceStep {
                 at_us,
                 kind,
-                description: what.to_owned(),
+                description: description.to_owned(),
                 dots,
                 tombstone_intervals,
             };
-            self.explanation.replicas[at].steps.push(step);
+            self.explanation.replicas[index].steps.push(step);
         }
     }
 }
 
-/// A replica that has not been contacted yet.
-pub(crate) fn replica(node: &str, region: &str) -> ReplicaTrace {
+/// Returns an empty trace for a replica that has not been contacted yet.
+pub(crate) fn empty_trace(node: &str, region: &str) -> ReplicaTrace {
     ReplicaTrace {
         node: node.to_owned(),
         region: region.to_owned(),
@@ -350,49 +357,64 @@ fn dots_of(record: &Record) -> Vec<String> {
     live.map(|s| s.range.dot.to_string()).collect()
 }
 
-fn intervals(tombstones: &DotSet) -> u32 {
+fn interval_count(tombstones: &DotSet) -> u32 {
     tombstones
         .iter()
         .map(|(_, intervals)| intervals.len() as u32)
         .sum()
 }
 
-/// For each live value that a read found: why it is live, which replicas returned it, and which
-/// other writes of its actor are removed. `showing` has the record of each replica, or `None` if
-/// the replica has all the values.
-fn read_sibling_reasons(record: &Record, showing: &[(&str, Option<&Record>)]) -> Vec<String> {
-    let live = || record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
-    let sentence = |dot: Dot| {
-        let (with, without): (Vec<_>, Vec<_>) = showing.iter().partition(|(_, shown)| {
-            shown.is_none_or(|shown| shown.live().iter().any(|s| s.range.dot == dot))
-        });
-        let name = |(name, _): &(&str, Option<&Record>)| (*name).to_owned();
+/// Describes each live value that a read found: why it is live, which replicas returned it, and
+/// which other writes of its actor have been removed. `replica_records` holds each replica's
+/// record, or `None` if the replica has all the values.
+fn read_sibling_reasons(
+    record: &Record,
+    replica_records: &[(&str, Option<&Record>)],
+) -> Vec<String> {
+    let live_dots = record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
+    let mut reasons = Vec::new();
+    for dot in live_dots.clone() {
+        let mut returned_by = Vec::new();
+        let mut missing_on = Vec::new();
+        for (name, returned) in replica_records {
+            if returned.is_none_or(|returned| returned.live().iter().any(|s| s.range.dot == dot)) {
+                returned_by.push((*name).to_owned());
+            } else {
+                missing_on.push((*name).to_owned());
+            }
+        }
+        let concurrent = live_dots.clone().filter(|other| *other != dot);
         let mut text = format!(
             "version {dot} is a sibling (concurrent with {}); returned by {}",
-            list(live().filter(|other| *other != dot).map(|d| d.to_string())),
-            list(with.into_iter().map(name)),
+            format_list(concurrent.map(|other| other.to_string())),
+            format_list(returned_by.into_iter()),
         );
-        if !without.is_empty() {
+        if !missing_on.is_empty() {
             text.push_str(&format!(
                 ", missing on {}",
-                list(without.into_iter().map(name))
+                format_list(missing_on.into_iter())
             ));
         }
         if let Some(intervals) = record.tombstones().intervals(dot.actor) {
-            let intervals = intervals.iter().map(|(first, last)| interval(first, last));
-            text.push_str(&format!("; tombstones for this actor: {}", list(intervals)));
+            let intervals = intervals
+                .iter()
+                .map(|(first, last)| format_interval(first, last));
+            text.push_str(&format!(
+                "; tombstones for this actor: {}",
+                format_list(intervals)
+            ));
         }
-        text
-    };
-    live().map(sentence).collect()
+        reasons.push(text);
+    }
+    reasons
 }
 
-/// For each value that is live after a put: why it is live.
+/// Describes why each value is live after a put.
 fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
-    let own = delta.live().first().map(|s| s.range.dot);
-    // A context that comes from a read names at least one dot, so the put removes something.
-    let blind = delta.tombstones().is_empty();
-    let sentence = |dot: Dot| match (Some(dot) == own, blind) {
+    let written_dot = delta.live().first().map(|s| s.range.dot);
+    // A context from a read contains at least one dot, so only a blind put has no tombstones.
+    let is_blind = delta.tombstones().is_empty();
+    let describe = |dot: Dot| match (Some(dot) == written_dot, is_blind) {
         (true, true) => {
             format!("wrote version {dot}: empty causal context, nothing superseded")
         }
@@ -400,22 +422,22 @@ fn put_sibling_reasons(record: &Record, delta: &Record) -> Vec<String> {
             let removed = delta.tombstones().iter().flat_map(|(actor, intervals)| {
                 intervals
                     .iter()
-                    .map(move |(first, last)| format!("{actor}:{}", interval(first, last)))
+                    .map(move |(first, last)| format!("{actor}:{}", format_interval(first, last)))
             });
-            let what = if delta.is_self_contained() {
+            let relation = if delta.is_self_contained() {
                 "includes local tombstones"
             } else {
                 "supersedes"
             };
-            format!("wrote version {dot}: {what} {}", list(removed))
+            format!("wrote version {dot}: {relation} {}", format_list(removed))
         }
         (false, _) => format!("version {dot} remains a sibling: not covered by the causal context"),
     };
     let live = record.live().iter().take(DOTS_MAX).map(|s| s.range.dot);
-    live.map(sentence).collect()
+    live.map(describe).collect()
 }
 
-fn interval(first: u64, last: u64) -> String {
+fn format_interval(first: u64, last: u64) -> String {
     if first == last {
         first.to_string()
     } else {
@@ -424,7 +446,7 @@ fn interval(first: u64, last: u64) -> String {
 }
 
 /// Formats `a`, `a and b`, or `a, b and c`. Long lists are truncated, with a count of the rest.
-fn list(items: impl Iterator<Item = String>) -> String {
+fn format_list(items: impl Iterator<Item = String>) -> String {
     const NAMED_MAX: usize = 8;
     let mut named: Vec<String> = Vec::new();
     let mut more = 0;
@@ -451,11 +473,11 @@ mod tests {
 
     #[test]
     fn long_lists_are_shortened() {
-        let of = |n: u32| list((0..n).map(|i| i.to_string()));
-        assert_eq!(of(0), "nothing");
-        assert_eq!(of(1), "0");
-        assert_eq!(of(2), "0 and 1");
-        assert_eq!(of(3), "0, 1 and 2");
-        assert_eq!(of(10), "0, 1, 2, 3, 4, 5, 6, 7 and 2 more");
+        let numbers = |n: u32| format_list((0..n).map(|i| i.to_string()));
+        assert_eq!(numbers(0), "nothing");
+        assert_eq!(numbers(1), "0");
+        assert_eq!(numbers(2), "0 and 1");
+        assert_eq!(numbers(3), "0, 1 and 2");
+        assert_eq!(numbers(10), "0, 1, 2, 3, 4, 5, 6, 7 and 2 more");
     }
 }

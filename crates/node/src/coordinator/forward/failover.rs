@@ -23,8 +23,9 @@ impl Coordinator {
         routing: RoutingConstraints,
         candidates: Vec<NodeId>,
     ) -> Result<(), Rejection> {
-        // Only members are told about new buckets, which determine the replicas and the owner.
-        if !cx.buckets.is_named(req.target.id)
+        // Only cluster members are notified of new buckets, whose properties determine the replicas
+        // and the owner.
+        if !cx.buckets.has_name_for(req.target.id)
             && cx.layouts.node(cx.config.me).is_none()
             && let Some(member) = candidates.first()
         {
@@ -33,11 +34,13 @@ impl Coordinator {
         let mut request_cx = req.request_cx;
         let mut state = ForwardState::new(req.header, req.request, routing, candidates);
         let request = &state.request;
-        if let Some((bucket, key)) = request.target().filter(|_| request.explains()) {
+        if request.explains()
+            && let Some((bucket, key)) = request.target()
+        {
             // This explanation is needed only if no other node responds. A response from another
             // node contains its own explanation.
             let target = cx.target(bucket, key);
-            request_cx.explain_log = Some(Box::new(ExplainLog::of_request(
+            request_cx.explain_log = Some(Box::new(ExplainLog::for_request(
                 cx,
                 request_cx.began,
                 &target,
@@ -65,15 +68,18 @@ impl Coordinator {
         let RequestKind::Forward(forward) = &mut state.kind else {
             return false;
         };
-        while let Some(node) = forward.next(|it| failover_candidates(cx, &it.request, it.routing)) {
+        while let Some(node) =
+            forward.next_candidate(|state| failover_candidates(cx, &state.request, state.routing))
+        {
             if node == cx.config.me {
-                // Local coordination cannot fail over, so this node must reject before it begins.
-                if forward.may_step_aside()
+                // Local coordination cannot fail over, so check up front whether this node should
+                // decline.
+                if forward.may_decline()
                     && let Some((bucket, key)) = forward.request.target()
                     && let Err(rejection @ (Rejection::Recovering(_) | Rejection::ClockSkew(_))) =
                         cx.check_should_propose(cx.target(bucket, key).vnode)
                 {
-                    forward.responded(node, Response::Rejected(rejection));
+                    forward.on_response(node, Response::Rejected(rejection));
                     continue;
                 }
                 self.coordinate_forwarded(cx, id);
@@ -90,15 +96,16 @@ impl Coordinator {
                 let message = Message::Request(id, header, forward.request.clone());
                 cx.send(node, message);
                 if let Some(log) = &mut state.request_cx.explain_log {
-                    log.forwarded(now, node);
+                    log.record_forward(now, node);
                 }
                 self.set_forward_timer(cx, id);
                 return true;
             }
-            forward.skipped(node);
+            forward.mark_unreachable(node);
         }
         if forward.has_other_layout.is_none() && forward.begin_last_resort() {
-            // With the old id, a duplicate of a node's rejection would pass for its new response.
+            // Use a new id, so that a duplicate of an earlier rejection is not mistaken for the
+            // node's new response.
             let state = self.remove_request(cx, id).expect("the request exists");
             let id = self.start(cx, state.request_cx, state.kind);
             return self.send_to_next_coordinator(cx, id);
@@ -130,7 +137,7 @@ impl Coordinator {
         }
         if forward.may_wait_for_reconnect() {
             let response = forward.quorum_failure(QuorumFailure::Unreachable);
-            if !self.awaits_reconnect(cx, id) {
+            if !self.try_wait_for_reconnect(cx, id) {
                 self.finish(cx, id, response);
             }
             return;
@@ -154,7 +161,8 @@ impl Coordinator {
         let RequestKind::Forward(forward) = state.kind else {
             return;
         };
-        let (header, request) = (forward.header, forward.request);
+        let header = forward.header;
+        let request = forward.request;
         let id = self.wait(cx, state.request_cx, header, request, Stage::Forwarding);
         cx.enqueue(LocalMessage::Resume(id));
     }
@@ -165,42 +173,42 @@ impl Coordinator {
         cx: &mut NodeContext,
         from: NodeId,
         id: RequestId,
-        given: Response,
+        response: Response,
     ) {
         let now = cx.now;
         if let Some(peer) = cx.peers.get_mut(&from) {
-            let inner = match &given {
+            let inner = match &response {
                 Response::Explained(explained) => explained.response().ok(),
                 _ => None,
             };
-            let rejection = match inner.as_ref().unwrap_or(&given) {
+            let rejection = match inner.as_ref().unwrap_or(&response) {
                 Response::Rejected(rejection) => Some(rejection),
                 _ => None,
             };
-            peer.stats.responded(now, id, rejection);
+            peer.stats.on_response(now, id, rejection);
         }
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
-        if forward.is_at(from) {
-            let won = forward.is_won_by(from);
-            let step = forward.responded(from, given);
-            if won && matches!(step, ForwardAction::Respond(_)) {
+        if forward.is_coordinated_by(from) {
+            let is_hedge_response = forward.is_hedge_winner(from);
+            let action = forward.on_response(from, response);
+            if is_hedge_response && matches!(action, ForwardAction::Respond(_)) {
                 cx.emit(Event::HedgeWon);
             }
             self.log_reply(cx, id, from, "response");
-            self.advance_forward(cx, id, step);
+            self.advance_forward(cx, id, action);
         }
     }
 
-    /// Executes the next step of a forwarded request.
+    /// Carries out the next action for a forwarded request.
     pub(crate) fn advance_forward(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
-        step: ForwardAction,
+        action: ForwardAction,
     ) {
-        match step {
+        match action {
             ForwardAction::Respond(response) => self.finish(cx, id, response),
             ForwardAction::KeepWaiting => {}
             ForwardAction::TryNext => {
@@ -216,10 +224,10 @@ impl Coordinator {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
             if let Some(forward) = self.forward_state_mut(id)
-                && forward.is_at(node)
+                && forward.is_coordinated_by(node)
             {
-                let step = forward.lost(node);
-                self.advance_forward(cx, id, step);
+                let action = forward.on_disconnect(node);
+                self.advance_forward(cx, id, action);
             }
         }
     }

@@ -12,8 +12,8 @@ use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::small_map::SmallMap;
 
-/// How long a node counts as stopping, unless it reconnects. Drivers stop a node much sooner. The
-/// limit keeps an announcement that arrives after the restart from having a lasting effect.
+/// How long a peer is considered to be shutting down, unless it reconnects. Real shutdowns finish
+/// much sooner; the limit bounds the effect of an announcement that arrives after the restart.
 const STOPPING_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The announced shutdowns of this node and its peers.
@@ -97,6 +97,6 @@ impl Coordinator {
 
     fn is_forwarded_to(&self, id: RequestId, node: NodeId) -> bool {
         let forward = self.forward_state(id);
-        forward.is_some_and(|forward| forward.is_at(node))
+        forward.is_some_and(|forward| forward.is_coordinated_by(node))
     }
 }

@@ -19,16 +19,18 @@ pub(crate) struct ForwardState {
     candidates: Vec<NodeId>,
     /// The nodes that have rejected the request, and have not reconnected since.
     rejected: Vec<NodeId>,
-    /// Those of them that may only have stepped aside, after a duel or because of their clocks.
+    /// The rejecting nodes that may merely have declined to propose, after a Paxos duel
+    /// (`backed_off`) or because of clock skew (`skewed`).
     backed_off: Vec<NodeId>,
     skewed: Vec<NodeId>,
-    /// The rejection of the latest candidate. The client gets it if no other candidate is left.
+    /// The latest candidate's rejection, which is returned to the client if no other candidate
+    /// remains.
     pub(crate) rejection: Option<Box<Response>>,
-    /// The node that coordinates the request now.
+    /// The current coordinator.
     at: Option<NodeId>,
     /// The second coordinator of a hedged read.
     hedge: Option<NodeId>,
-    /// Whether the request was hedged, or must not be hedged any more.
+    /// Whether hedging is finished: the request was hedged already, or must not be hedged.
     hedged: bool,
     /// When the request was sent to `at`.
     pub(crate) sent_at: Time,
@@ -38,10 +40,10 @@ pub(crate) struct ForwardState {
     disconnected: Vec<NodeId>,
     /// The deadline for such a reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
-    /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
-    /// rejected with [`Rejection::LayoutMismatch`].
+    /// Whether the request is waiting for newer layouts, because no candidate remains and one of
+    /// them returned [`Rejection::LayoutMismatch`].
     pub(crate) wrong_layout: bool,
-    /// The latest candidate that has rejected the request because of the layout.
+    /// The latest candidate that reported a layout mismatch.
     pub(crate) has_other_layout: Option<NodeId>,
     /// The number of retries caused by layout mismatches.
     attempts: u32,
@@ -59,12 +61,12 @@ pub(crate) enum ForwardAction {
 }
 
 impl ForwardState {
-    /// The nodes that coordinate the request now.
+    /// Returns the current coordinators as a list.
     pub(crate) fn contacted(&self) -> Vec<NodeId> {
         self.at.into_iter().chain(self.hedge).collect()
     }
 
-    /// The state of a new request. Any of the `candidates` can coordinate it.
+    /// Creates the state of a request that any of the `candidates` can coordinate.
     pub(crate) fn new(
         header: Header,
         request: Request,
@@ -97,7 +99,8 @@ impl ForwardState {
     /// layouts. Returns whether the request may be forwarded once more.
     pub(crate) fn retry(&mut self, candidates: Vec<NodeId>, attempts_max: u32) -> bool {
         self.attempts += 1;
-        (self.wrong_layout, self.has_other_layout) = (false, None);
+        self.wrong_layout = false;
+        self.has_other_layout = None;
         self.hedged = true;
         self.candidates = candidates;
         self.rejected.clear();
@@ -109,7 +112,10 @@ impl ForwardState {
 
     /// Takes the next candidate. If the list is empty, calls `current` for a new one, because nodes
     /// may have restarted, or the layout may have changed.
-    pub(crate) fn next(&mut self, current: impl FnOnce(&Self) -> Vec<NodeId>) -> Option<NodeId> {
+    pub(crate) fn next_candidate(
+        &mut self,
+        current: impl FnOnce(&Self) -> Vec<NodeId>,
+    ) -> Option<NodeId> {
         self.wrong_layout = false;
         if self.candidates.is_empty() {
             let mut nodes = current(self);
@@ -123,36 +129,37 @@ impl ForwardState {
         self.at
     }
 
-    /// Makes the nodes that may have stepped aside the candidates. Returns whether there are any.
+    /// Makes the nodes that declined to propose candidates again. Returns whether there are any.
     pub(crate) fn begin_last_resort(&mut self) -> bool {
-        // A duel only costs time, but a skewed clock can remove values.
+        // Try skewed nodes last: a duel only costs time, but a skewed clock can expire values
+        // early.
         self.candidates.append(&mut self.backed_off);
         self.candidates.append(&mut self.skewed);
         self.header.is_last_resort |= !self.candidates.is_empty();
         !self.candidates.is_empty()
     }
 
-    /// Whether a candidate may leave the request to the other primaries.
-    pub(crate) fn may_step_aside(&self) -> bool {
+    /// Whether a candidate may decline the request in favour of another primary.
+    pub(crate) fn may_decline(&self) -> bool {
         self.routing.needs_proposer && !self.header.is_last_resort
     }
 
-    /// The node that coordinates the request now, if there is one.
-    pub(crate) fn at(&self) -> Option<NodeId> {
+    /// Returns the current coordinator, if any.
+    pub(crate) fn current_coordinator(&self) -> Option<NodeId> {
         self.at
     }
 
-    /// Whether `node` coordinates the request, as the first or the second coordinator.
-    pub(crate) fn is_at(&self, node: NodeId) -> bool {
+    /// Whether `node` is the current coordinator or the hedge target.
+    pub(crate) fn is_coordinated_by(&self, node: NodeId) -> bool {
         self.at == Some(node) || self.hedge == Some(node)
     }
 
-    /// The nodes that coordinate the request now.
+    /// Returns the current coordinator and the hedge target.
     pub(crate) fn coordinators(&self) -> impl Iterator<Item = NodeId> {
         self.at.into_iter().chain(self.hedge)
     }
 
-    /// The forwarded request.
+    /// Returns the kind of RPC, for latency tracking.
     pub(crate) fn rpc_kind(&self) -> RpcKind {
         if self.request.is_write() {
             RpcKind::ForwardedWrite
@@ -161,32 +168,32 @@ impl ForwardState {
         }
     }
 
-    /// The nodes that may become the second coordinator. Empty if the request must not be hedged:
-    /// it is a write or precedes one, was hedged before, or has no coordinator now.
-    pub(crate) fn untried(&self) -> &[NodeId] {
-        let is_fixed = self.request.is_write() || self.routing.needs_owner;
-        if self.hedged || is_fixed || self.at.is_none() {
+    /// Returns the possible hedge targets. There are none if the request is a write or precedes
+    /// one, was already hedged, or currently has no coordinator.
+    pub(crate) fn untried_candidates(&self) -> &[NodeId] {
+        let is_pinned = self.request.is_write() || self.routing.needs_owner;
+        if self.hedged || is_pinned || self.at.is_none() {
             &[]
         } else {
             &self.candidates
         }
     }
 
-    /// Makes `node` the second coordinator. `None` if there is none. In both cases, the request is
-    /// not hedged again.
-    pub(crate) fn hedge(&mut self, node: Option<NodeId>) {
+    /// Records the hedge target, or `None` if none was available. Either way, the request is not
+    /// hedged again.
+    pub(crate) fn set_hedge_target(&mut self, node: Option<NodeId>) {
         self.hedged = true;
         self.hedge = node;
         self.candidates.retain(|candidate| Some(*candidate) != node);
     }
 
-    /// Whether `node` is the second coordinator, and the first one has not responded yet.
-    pub(crate) fn is_won_by(&self, node: NodeId) -> bool {
+    /// Whether `node` is the hedge target and the first coordinator has not responded yet.
+    pub(crate) fn is_hedge_winner(&self, node: NodeId) -> bool {
         self.hedge == Some(node) && self.at.is_some()
     }
 
     /// Removes one of the request's coordinators. Returns whether another remains.
-    fn leave(&mut self, node: NodeId) -> bool {
+    fn remove_coordinator(&mut self, node: NodeId) -> bool {
         self.hedge.take_if(|hedge| *hedge == node);
         if self.at == Some(node) {
             self.at = self.hedge.take();
@@ -197,14 +204,15 @@ impl ForwardState {
     /// Handles a coordinator's response. A rejection without side effects fails over to the next
     /// candidate. If one coordinator of a hedged read has lost its replicas, the read keeps waiting
     /// for the other.
-    pub(crate) fn responded(&mut self, node: NodeId, response: Response) -> ForwardAction {
-        let is_double = self.at.is_some() && self.hedge.is_some();
+    pub(crate) fn on_response(&mut self, node: NodeId, response: Response) -> ForwardAction {
+        let has_two_coordinators = self.at.is_some() && self.hedge.is_some();
         // An overloaded node sheds only some exclusive writes. Failing these over would let
         // conflicting writes succeed on two nodes.
         let is_final =
             self.routing.needs_owner && rejection_in(&response) == Some(Rejection::Overloaded);
-        let may_continue =
-            !is_final && (response.may_succeed_elsewhere() || (is_double && is_cut_off(&response)));
+        let may_continue = !is_final
+            && (response.may_succeed_elsewhere()
+                || (has_two_coordinators && has_lost_replicas(&response)));
         if !may_continue {
             return ForwardAction::Respond(response);
         }
@@ -215,14 +223,14 @@ impl ForwardState {
             self.has_other_layout = Some(node);
         }
         self.rejected.push(node);
-        if self.may_step_aside() {
+        if self.may_decline() {
             match rejection_in(&response) {
                 Some(Rejection::Recovering(_)) => self.backed_off.push(node),
                 Some(Rejection::ClockSkew(_)) => self.skewed.push(node),
                 _ => {}
             }
         }
-        if self.leave(node) {
+        if self.remove_coordinator(node) {
             return ForwardAction::KeepWaiting;
         }
         self.rejection = Some(Box::new(response));
@@ -231,10 +239,10 @@ impl ForwardState {
 
     /// Handles a lost connection to a coordinator. A read is retried on another node, or on the
     /// same one if it reconnects. The outcome of a write is unknown.
-    pub(crate) fn lost(&mut self, node: NodeId) -> ForwardAction {
+    pub(crate) fn on_disconnect(&mut self, node: NodeId) -> ForwardAction {
         self.disconnected.push(node);
-        let is_elsewhere = self.leave(node);
-        if is_elsewhere {
+        let has_other_coordinator = self.remove_coordinator(node);
+        if has_other_coordinator {
             ForwardAction::KeepWaiting
         } else if self.request.is_write() {
             ForwardAction::Respond(self.quorum_failure(QuorumFailure::Unreachable))
@@ -244,12 +252,12 @@ impl ForwardState {
     }
 
     /// Records that the next candidate is unreachable.
-    pub(crate) fn skipped(&mut self, node: NodeId) {
+    pub(crate) fn mark_unreachable(&mut self, node: NodeId) {
         self.at = None;
         self.disconnected.push(node);
     }
 
-    /// Whether the request may wait for a lost node to reconnect. Only a read may.
+    /// Whether the request may wait for a lost node to reconnect. Only reads do so.
     pub(crate) fn may_wait_for_reconnect(&self) -> bool {
         !self.request.is_write() && !self.disconnected.is_empty()
     }
@@ -261,7 +269,7 @@ impl ForwardState {
         self.at.is_none()
     }
 
-    /// The response if no coordinator has responded.
+    /// Builds the response for a request that no coordinator has answered.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: 1,
@@ -285,12 +293,12 @@ fn rejection_in(response: &Response) -> Option<Rejection> {
 
 /// Whether a coordinator reports that it has lost the replicas that it needed. A timeout does not
 /// count, because another coordinator would have no time left either.
-fn is_cut_off(response: &Response) -> bool {
+fn has_lost_replicas(response: &Response) -> bool {
     match response {
         Response::QuorumTimeout(timeout) => !timeout.timed_out,
-        Response::Explained(explained) => {
-            explained.response().is_ok_and(|inner| is_cut_off(&inner))
-        }
+        Response::Explained(explained) => explained
+            .response()
+            .is_ok_and(|inner| has_lost_replicas(&inner)),
         _ => false,
     }
 }

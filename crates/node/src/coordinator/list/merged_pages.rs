@@ -10,13 +10,13 @@ use quorate_causal::Record;
 use quorate_protocol::{BucketId, KeyChange, Rejection, ScanEntry, ScanPage};
 use quorate_ring::NodeId;
 
-use crate::coordinator::list::state::ListQuery;
+use crate::coordinator::list::query::ListQuery;
 use crate::kinds::rules_of;
-use crate::replica::read::scan::{KeyRange, NO_VALUE, first_half};
+use crate::replica::read::scan::{KeyRange, NO_VALUE, digest_prefix};
 use crate::replica::units::STEP_ITEMS_MAX;
 use crate::replica::{corrupt, decode};
 
-/// The page of one replica, with records.
+/// One replica's page, including full records.
 #[derive(Debug)]
 pub(crate) struct ReplicaPage {
     pub(crate) node: NodeId,
@@ -31,15 +31,15 @@ pub(crate) struct MergedPages {
 }
 
 impl MergedPages {
-    /// Prepares to merge these pages, of all partitions. The result ends early if their records
-    /// have too many items for one step.
+    /// Prepares to merge the pages of all partitions. The merged page is cut short if the records
+    /// have too many items to merge in one event loop step.
     pub(crate) fn new<'a>(range: &KeyRange, pages: impl Iterator<Item = &'a ReplicaPage>) -> Self {
         let mut entries: Vec<&ScanEntry> = pages.flat_map(|page| &page.scanned.entries).collect();
         entries.sort_unstable_by(|a, b| range.order(&a.key, &b.key));
         let mut items = 0;
         let last = entries.into_iter().find(|entry| {
             // The key limit bounds the work for plain values.
-            items += Record::count_of(&entry.record).saturating_sub(1);
+            items += Record::decode_value_count(&entry.record).saturating_sub(1);
             items > STEP_ITEMS_MAX
         });
         MergedPages {
@@ -59,27 +59,32 @@ impl MergedPages {
         now_ms: u64,
     ) -> Result<Vec<Vec<KeyChange>>, Rejection> {
         let range = &query.range;
-        let horizons = pages.iter().filter_map(|page| page.scanned.upto.clone());
-        let horizons = horizons.chain(self.upto.take());
+        let horizons = pages
+            .iter()
+            .filter_map(|page| page.scanned.upto.clone())
+            .chain(self.upto.take());
         self.upto = horizons.min_by(|a, b| range.order(a, b));
 
         let mut keys: BTreeMap<&Bytes, Vec<Option<&ScanEntry>>> = BTreeMap::new();
-        for (at, page) in pages.iter().enumerate() {
+        for (index, page) in pages.iter().enumerate() {
             for entry in &page.scanned.entries {
-                let copies = keys.entry(&entry.key);
-                copies.or_insert_with(|| vec![None; pages.len()])[at] = Some(entry);
+                let replica_entries = keys.entry(&entry.key);
+                replica_entries.or_insert_with(|| vec![None; pages.len()])[index] = Some(entry);
             }
         }
         let mut missing = vec![Vec::new(); pages.len()];
-        for (key, copies) in keys {
-            let is_beyond = |upto: &Bytes| range.order(key, upto).is_gt();
-            if self.upto.as_ref().is_some_and(is_beyond) {
+        for (key, replica_entries) in keys {
+            if self
+                .upto
+                .as_ref()
+                .is_some_and(|upto| range.order(key, upto).is_gt())
+            {
                 continue;
             }
-            let mut entry = match copies[0] {
-                // Usually all replicas show the same values.
+            let mut entry = match replica_entries[0] {
+                // Usually all replicas have the same values.
                 Some(first)
-                    if copies
+                    if replica_entries
                         .iter()
                         .all(|c| c.is_some_and(|c| c.digest == first.digest)) =>
                 {
@@ -87,13 +92,13 @@ impl MergedPages {
                 }
                 _ => {
                     let rules = rules_of(query.kind);
-                    let mut record = merge(query.id, key, &copies, &mut missing)?;
+                    let mut record = merge(query.id, key, &replica_entries, &mut missing)?;
                     let has_value = rules.has_value(&record, now_ms).map_err(corrupt)?;
                     rules.hide_expired(&mut record, now_ms);
                     ScanEntry {
                         key: key.clone(),
                         digest: if has_value {
-                            first_half(record.digest())
+                            digest_prefix(record.digest())
                         } else {
                             NO_VALUE
                         },
@@ -111,7 +116,7 @@ impl MergedPages {
         Ok(missing)
     }
 
-    /// All merged pages as one, in the order of the listing.
+    /// Returns the merged result as a single page, in listing order.
     pub(crate) fn finish(mut self, range: &KeyRange) -> ScanPage {
         self.entries
             .sort_unstable_by(|a, b| range.order(&a.key, &b.key));
@@ -128,14 +133,16 @@ impl MergedPages {
 fn merge(
     bucket: BucketId,
     key: &Bytes,
-    copies: &[Option<&ScanEntry>],
+    replica_entries: &[Option<&ScanEntry>],
     missing: &mut [Vec<KeyChange>],
 ) -> Result<Record, Rejection> {
-    let records = copies.iter().map(|copy| match copy {
-        Some(entry) => decode(&entry.record),
-        None => Ok(Record::new()),
-    });
-    let records = records.collect::<Result<Vec<Record>, Rejection>>()?;
+    let records = replica_entries
+        .iter()
+        .map(|entry| match entry {
+            Some(entry) => decode(&entry.record),
+            None => Ok(Record::new()),
+        })
+        .collect::<Result<Vec<Record>, Rejection>>()?;
     let mut merged = Record::new();
     for record in &records {
         merged.merge(record);
@@ -145,12 +152,12 @@ fn merge(
         return Ok(merged);
     }
     for (record, missing) in records.iter().zip(missing) {
-        let lacks = merged.repair_of(record, records.iter());
-        if !lacks.is_empty() {
+        let repair = merged.read_repair_for(record, records.iter());
+        if !repair.is_empty() {
             missing.push(KeyChange {
                 bucket,
                 key: key.clone(),
-                record: lacks.encode(),
+                record: repair.encode(),
             });
         }
     }

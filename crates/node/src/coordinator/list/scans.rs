@@ -1,4 +1,4 @@
-//! Runs listings: the coordinator's steps, and the scans that a replica does for them.
+//! Runs listings: the coordinator's side, and the scans on each replica.
 
 use std::collections::BTreeMap;
 
@@ -16,31 +16,31 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::jobs::Job;
 use crate::context::{LocalMessage, NodeContext, Waiter};
-use crate::coordinator::list::state::{
-    ListPageEntry, ListQuery, ListState, NodeScan, Page, PageRepair,
-};
+use crate::coordinator::list::query::ListQuery;
+use crate::coordinator::list::state::{ListPageEntry, ListState, NodeScan, Page, PageRepair};
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::{Coordinator, RequestContext, RequestKind, Timer, validation};
 use crate::permissions::Permission;
 use crate::replica::decode;
 use crate::replica::read::scan;
 use crate::replica::read::scan::{KeyRange, ScanJob};
-use crate::replica::rows::end_of;
+use crate::replica::rows::prefix_end;
 use crate::replica::units::rejected;
 use crate::time::Time;
 
-/// While other requests arrive, a large page ends after this many bytes of values. The nodes merge
-/// and encode a page in one step, and those requests wait meanwhile.
+/// The limit on the value bytes of a large page while the node is serving other requests. A page is
+/// merged and encoded in one event loop step, which delays those requests.
 const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 
-/// A listing starts over with wider scans only if it has this many times its elapsed time left.
+/// A listing restarts with a higher scan limit only if its remaining time exceeds its elapsed time
+/// by this factor.
 const WIDENING_TIME_FACTOR: u32 = 8;
 
 impl Coordinator {
     // ---- The coordinator ----
 
-    /// Starts a listing. It is never forwarded, because no node has all keys of a bucket. `change`
-    /// is the bucket change that needs to know whether the bucket has keys. `None` for a client's
+    /// Starts a listing. Listings are never forwarded, because no node has all keys of a bucket.
+    /// `change` is the bucket change whose emptiness check this is, or `None` for a client's
     /// listing.
     pub(crate) fn begin_list(
         &mut self,
@@ -49,7 +49,7 @@ impl Coordinator {
         list: ListRequest,
         change: Option<(BucketRequest, u32)>,
     ) -> Result<(), Rejection> {
-        validation::list(&list)?;
+        validation::check_list(&list)?;
         cx.buckets.check_superseded(&list.bucket)?;
         let now = request_cx.began;
         let (bucket, policy) = cx.buckets.resolve(&list.bucket);
@@ -59,16 +59,16 @@ impl Coordinator {
             self.send_response(cx, request_cx, Response::Listed(Listing::default()));
             return Ok(());
         }
-        let all = cx.layouts.partitions();
-        let group = first_key_in_one_group(&range, &policy.grouping);
-        let group = group.map(|key| cx.target(&list.bucket, key).vnode.partition);
+        let partition_count = cx.layouts.partitions();
+        let group = first_key_in_one_group(&range, &policy.grouping)
+            .map(|key| cx.target(&list.bucket, key).vnode.partition);
         let partitions = match list.partition.or(group) {
-            None => 0..all,
-            Some(Partition(one)) if one < all => one..one + 1,
-            Some(Partition(one)) => {
+            None => 0..partition_count,
+            Some(Partition(index)) if index < partition_count => index..index + 1,
+            Some(Partition(index)) => {
                 return Err(Rejection::InvalidArgument(format!(
-                    "invalid partition {one}: must be from 0 to {}",
-                    all - 1
+                    "invalid partition {index}: must be from 0 to {}",
+                    partition_count - 1
                 )));
             }
         };
@@ -95,7 +95,7 @@ impl Coordinator {
                 cx.check_reachable(&needed)?;
             }
             let mut candidates = vec![cx.config.me];
-            candidates.extend(cx.ranked(replicas, RpcKind::Read));
+            candidates.extend(cx.rank_replicas(replicas, RpcKind::Read));
             parts.push((partition, needed, candidates));
         }
         let is_large = list.limit > LIST_KEYS_DEFAULT && list.partition.is_none();
@@ -136,11 +136,11 @@ impl Coordinator {
             let Some(list) = self.list_state_mut(id) else {
                 return;
             };
-            let asks = list.next();
-            if asks.is_empty() {
+            let scans = list.next_scans();
+            if scans.is_empty() {
                 break;
             }
-            self.send_scans(cx, id, asks);
+            self.send_scans(cx, id, scans);
         }
         let Some(list) = self.list_state(id) else {
             return;
@@ -170,16 +170,19 @@ impl Coordinator {
         };
         let scans = list.take_scans();
         let merged = list.merge_pages(now_ms);
-        let (bucket, grouping) = (list.query.list.bucket.clone(), list.query.grouping.clone());
+        let bucket = list.query.list.bucket.clone();
+        let grouping = list.query.grouping.clone();
         let page = list.page(|key| {
-            let (name, group) = grouping.placed_by(SupersededGenerations::bucket_of(&bucket), key);
+            let (name, group) =
+                grouping.partition_key(SupersededGenerations::bucket_of(&bucket), key);
             cx.layouts.partition_of(name, &group)
         });
-        let (of, keyspace) = (list.query.id, list.query.keyspace);
+        let bucket_id = list.query.id;
+        let keyspace = list.query.keyspace;
         let values = list.query.list.values;
         let options = list.query.list.options;
-        let may_widen = has_time && list.can_widen();
-        self.forget_scans(cx, scans);
+        let may_widen = has_time && list.can_raise_scan_limit();
+        self.cancel_scans(cx, scans);
         let repairs = match merged {
             Ok(repairs) => repairs,
             Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
@@ -187,8 +190,8 @@ impl Coordinator {
         // After a drop, the response would contain values of the old generation with contexts for
         // the new one.
         let stale = match SupersededGenerations::parse_name(&bucket) {
-            Some(_) => cx.buckets.reject_dropped(of, keyspace),
-            None => cx.buckets.reject_stale(of, keyspace),
+            Some(_) => cx.buckets.reject_dropped(bucket_id, keyspace),
+            None => cx.buckets.reject_stale(bucket_id, keyspace),
         };
         if let Some(rejection) = stale {
             return self.finish(cx, id, Response::Rejected(rejection));
@@ -206,23 +209,23 @@ impl Coordinator {
             };
             let merge = MergeRequest {
                 changes,
-                ..MergeRequest::new(vnode, of, Bytes::new(), Bytes::new())
+                ..MergeRequest::new(vnode, bucket_id, Bytes::new(), Bytes::new())
             };
             self.send_read_repair(cx, node, merge, is_grouped, trace);
         }
         match page {
             Page::Complete(keys, Some(next)) if keys.is_empty() && may_widen => {
                 if let Some(list) = self.list_state_mut(id) {
-                    list.widen(next);
+                    list.restart_with_higher_limit(next);
                 }
                 self.advance_list(cx, id);
             }
             Page::Complete(keys, next) => {
-                let response = self.listing(cx, &bucket, keys, next, values, &options);
+                let response = self.build_listing(cx, &bucket, keys, next, values, &options);
                 self.finish(cx, id, response);
             }
-            Page::Disputed(keys) => {
-                for _ in 0..keys {
+            Page::Disputed(mismatches) => {
+                for _ in 0..mismatches {
                     cx.emit(Event::ListMismatch);
                 }
                 self.advance_list(cx, id);
@@ -231,7 +234,7 @@ impl Coordinator {
     }
 
     /// Abandons scans that are no longer needed. Their replies are ignored.
-    pub(crate) fn forget_scans(
+    pub(crate) fn cancel_scans(
         &mut self,
         cx: &mut NodeContext,
         scans: BTreeMap<RequestId, NodeScan>,
@@ -249,46 +252,51 @@ impl Coordinator {
         let Some(list) = self.list_state_mut(id) else {
             return;
         };
-        let asks = list.escalate();
-        if !asks.is_empty() {
+        let scans = list.escalate();
+        if !scans.is_empty() {
             cx.emit(Event::ListEscalated);
         }
-        self.send_scans(cx, id, asks);
+        self.send_scans(cx, id, scans);
         self.advance_list(cx, id);
     }
 
     /// Sends scans to nodes.
-    fn send_scans(&mut self, cx: &mut NodeContext, id: RequestId, asks: Vec<NodeScan>) {
-        let (me, all) = (cx.config.me, cx.layouts.partitions());
+    fn send_scans(&mut self, cx: &mut NodeContext, id: RequestId, scans: Vec<NodeScan>) {
+        let me = cx.config.me;
+        let partition_count = cx.layouts.partitions();
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let (deadline, trace) = (state.request_cx.deadline, state.request_cx.trace);
+        let deadline = state.request_cx.deadline;
+        let trace = state.request_cx.trace;
         let RequestKind::List(list) = &mut state.kind else {
             return;
         };
-        for ask in asks {
-            let node = ask.node;
-            let range = list.range_of(&ask);
+        for node_scan in scans {
+            let node = node_scan.node;
+            let range = list.range_of(&node_scan);
             let request = ReplicaRequest::Scan(ScanRequest {
                 keyspace: list.query.keyspace,
                 bucket: list.query.id,
                 kind: list.query.kind,
-                partitions: scan::bits(list.partitions(&ask.parts), all),
+                partitions: scan::partition_bitmap(
+                    list.partitions(&node_scan.parts),
+                    partition_count,
+                ),
                 from: range.from,
                 to: range.to,
                 reverse: range.reverse,
                 limit: list.scan_limit(),
                 bytes_max: list.query.bytes_max as u32,
-                records: ask.records,
-                listed: ask.listed.clone(),
+                records: node_scan.records,
+                listed: node_scan.listed.clone(),
                 superseded: SupersededGenerations::parse_name(&list.query.list.bucket).is_some(),
                 strict: list.query.is_strict,
             });
             let scan_id = cx.fresh_id();
-            list.note_scan(scan_id, ask);
+            list.register_scan(scan_id, node_scan);
             if node != me && !cx.is_up(node) {
-                list.scan_ended(scan_id, None);
+                list.on_scan_result(scan_id, None);
                 continue;
             }
             self.scans.insert(scan_id, id);
@@ -296,7 +304,7 @@ impl Coordinator {
                 cx.enqueue(LocalMessage::Request(scan_id, request));
             } else {
                 let header = Header {
-                    layout_version: cx.layouts.reading().version(),
+                    layout_version: cx.layouts.read_layout().version(),
                     trace,
                     ..cx.header(deadline)
                 };
@@ -317,7 +325,7 @@ impl Coordinator {
         self.scans.remove(&scan);
         let is_lost = !matches!(reply, Some(ReplicaReply::Scanned(_)));
         let list = self.list_state_mut(id);
-        if list.is_some_and(|list| list.scan_ended(scan, reply)) {
+        if list.is_some_and(|list| list.on_scan_result(scan, reply)) {
             if is_lost {
                 cx.emit(Event::ListReplicaLost);
             }
@@ -326,7 +334,7 @@ impl Coordinator {
     }
 
     /// Builds a listing response. With `values`, it includes the contents of each record.
-    fn listing(
+    fn build_listing(
         &self,
         cx: &NodeContext,
         bucket: &str,
@@ -347,7 +355,7 @@ impl Coordinator {
                     Err(rejection) => return Response::Rejected(rejection),
                 };
                 let target = cx.target(bucket, &listed.key);
-                match self.show(cx, &target, options, &record, now_ms) {
+                match self.visible_state(cx, &target, options, &record, now_ms) {
                     Ok(KeyResponse::Found(content)) => listing.contents.push(content),
                     // The values have expired since they were read.
                     Ok(_) => continue,
@@ -370,7 +378,7 @@ impl Coordinator {
         deadline: Time,
         scan: &ScanRequest,
     ) {
-        let begun = self.scan_job(cx, scan).and_then(|mut job| {
+        let result = self.scan_job(cx, scan).and_then(|mut job| {
             // A single-group page is cheap, so it runs immediately unless its rows must be
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
@@ -383,7 +391,7 @@ impl Coordinator {
             }
             cx.add_job(Some(waiter), deadline, Job::Scan(Box::new(job)))
         });
-        if let Err(rejection) = begun {
+        if let Err(rejection) = result {
             if let (Waiter::Peer(from, _), Rejection::Malformed(_)) = (waiter, &rejection) {
                 // The sender may know a bucket that this node does not know yet.
                 cx.request_bucket_table(from);
@@ -392,7 +400,7 @@ impl Coordinator {
         }
     }
 
-    /// Checks a scan, and returns the job for it.
+    /// Validates a scan request and creates its job.
     fn scan_job(&mut self, cx: &mut NodeContext, scan: &ScanRequest) -> Result<ScanJob, Rejection> {
         let stale = if scan.superseded {
             cx.buckets.reject_dropped(scan.bucket, scan.keyspace)
@@ -418,9 +426,9 @@ impl Coordinator {
                     partition.0
                 )));
             }
-            // Keys that are marked as corrupt do not matter in the first scan. If `r` is above 1,
-            // other replicas are queried too. If they disagree, the second scan rejects such keys.
-            // With `r=1`, a listing may miss keys anyway.
+            // The first scan ignores keys marked as corrupt. With `r` above 1, other replicas are
+            // queried too, and if they disagree the rescan rejects such keys. With `r=1`, a listing
+            // may miss keys anyway.
             cx.replica.check(Permission::to_read(scan.strict), vnode)?;
             if !scan.listed.is_empty() {
                 cx.replica.check_range(vnode, scan)?;
@@ -442,7 +450,7 @@ fn range_of(list: &ListRequest) -> KeyRange {
     let end = list.end.as_ref().map(|end| end.as_bytes().to_vec());
     let range = KeyRange {
         from: Bytes::copy_from_slice(prefix.max(start)),
-        to: [end_of(prefix), end]
+        to: [prefix_end(prefix), end]
             .into_iter()
             .flatten()
             .min()
@@ -455,10 +463,10 @@ fn range_of(list: &ListRequest) -> KeyRange {
     }
 }
 
-/// The start of a range whose keys all belong to one group. `None` if they may belong to several.
+/// Returns the start of `range` if all its keys belong to one group, and `None` otherwise.
 fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &KeyGrouping) -> Option<&'a str> {
     let from = str::from_utf8(&range.from).ok()?;
-    let end = end_of(grouping.group_prefix(from)?.as_bytes())?;
+    let end = prefix_end(grouping.group_prefix(from)?.as_bytes())?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);
     is_within.then_some(from)
 }

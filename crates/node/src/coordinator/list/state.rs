@@ -10,29 +10,29 @@
 //! in one commit, so the merged page contains either all writes of a batch or none. Reading
 //! individual keys instead could expose part of a later batch.
 //!
-//! In the second scan, a replica also returns the tombstones of the keys that the first scans have
-//! found. If another key has appeared since, a replica may know that it was deleted. The partition
-//! is then scanned once more.
+//! In a rescan, a replica also returns the tombstones of the keys that the first scans found. If a
+//! new key has appeared since, another replica may know that it was deleted, so the partition is
+//! scanned once more.
 //!
-//! A scan may stop early, and reports up to which key it is complete. The page ends at the first of
-//! these keys.
+//! A scan may stop early, and reports the last key up to which it is complete. The page ends at the
+//! earliest such key.
 //!
-//! Deleted keys that a stale replica still has use up the limit of its scan. If they leave a small
-//! page empty, the listing starts over once with the default limit. It does not continue from the
+//! Deleted keys that remain on a stale replica count against its scan limit. If that leaves a small
+//! page empty, the listing restarts once with the default limit. It does not continue from the
 //! empty page, because the result could then contain part of a batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_crdt::KeyGrouping;
 use quorate_protocol::{
-    BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, LIST_KEYS_DEFAULT, ListRequest,
-    Listing, QuorumTimeout, Rejection, ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
+    BucketEntry, BucketRequest, KeyChange, LIST_KEYS_DEFAULT, Listing, QuorumTimeout, Rejection,
+    ReplicaReply, RequestId, Response, ScanEntry, ScanPage,
 };
-use quorate_ring::{KeyspaceId, NodeId, Partition};
+use quorate_ring::{NodeId, Partition};
 
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage};
+use crate::coordinator::list::query::ListQuery;
 use crate::replica::read::scan::{KeyRange, NO_VALUE};
 use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
@@ -46,15 +46,15 @@ const RESCANS_MAX: u32 = 4;
 struct PartitionScan {
     partition: Partition,
     needed: QuorumSpec,
-    /// The replicas that count, best first.
+    /// The replicas that count towards the quorum, best first.
     replicas: Vec<NodeId>,
     /// The nodes that were not queried yet.
     candidates: Vec<NodeId>,
     progress: SmallMap<NodeId, ScanProgress>,
-    /// The replica that was queried for its records, unless it was lost.
+    /// The replica from which full records were requested. Cleared if its scan fails.
     sends_records: Option<NodeId>,
-    /// If the replicas disagreed: the keys of the page in this partition. The partition is scanned
-    /// again, and all replicas return their records.
+    /// The page's keys in this partition, set if the replicas disagreed. The partition is then
+    /// rescanned, and all replicas return full records.
     disputed: Option<Vec<Bytes>>,
     /// The number of rescans so far.
     rescans: u32,
@@ -66,20 +66,22 @@ enum ScanProgress {
     /// The response is outstanding.
     Pending,
     Scanned,
-    /// The replica rejected, or the connection to it was lost.
+    /// The replica rejected the scan or disconnected.
     Lost,
 }
 
 impl PartitionScan {
-    fn has_progress(&self, node: NodeId, what: ScanProgress) -> bool {
-        self.progress.get(&node) == Some(&what)
+    fn has_progress(&self, node: NodeId, progress: ScanProgress) -> bool {
+        self.progress.get(&node) == Some(&progress)
     }
 
     /// Prepares another scan, preferably on the replicas that have just responded.
     fn reset(&mut self) {
-        let has_responded = |node: &NodeId| self.has_progress(*node, ScanProgress::Scanned);
-        let (mut first, others): (Vec<_>, Vec<_>) =
-            self.replicas.iter().copied().partition(has_responded);
+        let (mut first, others): (Vec<_>, Vec<_>) = self
+            .replicas
+            .iter()
+            .copied()
+            .partition(|node| self.has_progress(*node, ScanProgress::Scanned));
         first.extend(others);
         self.candidates = first;
         self.progress = SmallMap::new();
@@ -117,13 +119,12 @@ impl PartitionScan {
     /// lacks such a key may have its tombstone.
     fn differ_in_new_keys(&self, pages: &[ReplicaPage]) -> bool {
         let known: BTreeSet<&Bytes> = self.disputed.iter().flatten().collect();
-        let new = |page: &ReplicaPage| {
+        let mut new_keys_per_page = pages.iter().map(|page| {
             let keys = page.scanned.entries.iter().map(|entry| &entry.key);
             keys.filter(|key| !known.contains(key)).cloned().collect()
-        };
-        let mut new = pages.iter().map(new);
-        let first: Option<Vec<Bytes>> = new.next();
-        new.any(|keys| Some(keys) != first)
+        });
+        let first: Option<Vec<Bytes>> = new_keys_per_page.next();
+        new_keys_per_page.any(|keys| Some(keys) != first)
     }
 }
 
@@ -135,31 +136,32 @@ struct ScanResponse {
     upto: Option<Bytes>,
 }
 
-/// A scan of these parts at one node. A disputed part is scanned alone.
+/// A scan of some partitions on one node. A disputed partition is always scanned alone.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NodeScan {
     pub(crate) node: NodeId,
     /// Whether the node returns its records.
     pub(crate) records: bool,
+    /// The partitions to scan, as indexes into the listing's partitions.
     pub(crate) parts: Vec<usize>,
-    /// For a disputed part: the keys of the page.
+    /// For a disputed partition: its keys in the page.
     pub(crate) listed: Vec<Bytes>,
 }
 
-/// A key of a page.
+/// One key in a listing page.
 #[derive(Debug)]
 pub(crate) struct ListPageEntry {
     pub(crate) key: String,
-    /// The first half of the digest of its live dots.
+    /// The first half of the digest of the key's live dots.
     pub(crate) version: u64,
-    /// Its encoded record, if the client wants the values.
+    /// The encoded record, if the client requested values.
     pub(crate) record: Bytes,
 }
 
 /// The result of the scans so far.
 #[derive(Debug)]
 pub(crate) enum Page {
-    /// The keys of the page, in order, and where the next one starts.
+    /// The page's keys in order, and the cursor for the next page.
     Complete(Vec<ListPageEntry>, Option<String>),
     /// Replicas disagree about this many keys, whose partitions must be rescanned.
     Disputed(usize),
@@ -178,45 +180,27 @@ pub(crate) struct PageRepair {
 #[derive(Debug)]
 pub(crate) struct ListState {
     pub(crate) query: ListQuery,
-    /// The bucket change that needs to know whether the bucket has keys, and the generation that is
-    /// checked. `None` for a client's listing.
+    /// The bucket change whose emptiness check this is, and the generation being checked. `None`
+    /// for a client's listing.
     pub(crate) change: Option<(BucketRequest, u32)>,
     parts: Vec<PartitionScan>,
     responses: Vec<ScanResponse>,
-    /// The responses to the scans of disputed parts, each with the index of its part.
+    /// The rescan responses for disputed partitions, each with its index in `parts`.
     pages: Vec<(usize, ReplicaPage)>,
     /// The in-flight scans, by message id.
     scans: BTreeMap<RequestId, NodeScan>,
-    /// Whether a node rejected because it was overloaded.
+    /// Whether a node rejected a scan because it was overloaded.
     overloaded: bool,
     /// The bucket's current entry, if a node rejected because the listed generation is outdated.
     newer_entry: Option<Box<BucketEntry>>,
-    /// The last key of the page, if it was found before disputed partitions were scanned again.
+    /// The page's last key, if it was determined before disputed partitions were rescanned.
     ends_at: Option<Bytes>,
-    /// The cursor of the empty page, if the listing has started over with wider scans.
+    /// The cursor of the empty page, if the listing has restarted with a higher scan limit.
     empty_page_next: Option<String>,
 }
 
-/// The listing parameters.
-#[derive(Debug)]
-pub(crate) struct ListQuery {
-    pub(crate) list: ListRequest,
-    /// The keys that the page may contain.
-    pub(crate) range: KeyRange,
-    /// The size of the values at which the page ends, in bytes.
-    pub(crate) bytes_max: usize,
-    /// The generation of the bucket that is listed.
-    pub(crate) id: BucketId,
-    pub(crate) kind: BucketKind,
-    pub(crate) keyspace: KeyspaceId,
-    /// The grouping of the bucket when the listing began.
-    pub(crate) grouping: KeyGrouping,
-    /// Whether replicas that may have lost acknowledged writes must reject the scans.
-    pub(crate) is_strict: bool,
-}
-
 impl ListState {
-    /// A listing over these partitions, each with its quorum and its replicas, best first.
+    /// Creates a listing over these partitions, each with its quorum and its replicas, best first.
     pub(crate) fn new(
         query: ListQuery,
         parts: impl Iterator<Item = (Partition, QuorumSpec, Vec<NodeId>)>,
@@ -256,14 +240,14 @@ impl ListState {
         }
     }
 
-    /// Whether wider scans would pass more deleted keys that only stale replicas still have. Scans
-    /// above the default limit would be background work.
-    pub(crate) fn can_widen(&self) -> bool {
+    /// Whether a higher scan limit could get past deleted keys that remain on stale replicas. The
+    /// limit never exceeds the default, because larger scans run as background work.
+    pub(crate) fn can_raise_scan_limit(&self) -> bool {
         self.scan_limit() < LIST_KEYS_DEFAULT && self.parts.iter().any(|part| part.rescans > 0)
     }
 
-    /// Starts over with wider scans, after an empty page with the cursor `next`.
-    pub(crate) fn widen(&mut self, next: String) {
+    /// Restarts the listing with a higher scan limit, after an empty page with the cursor `next`.
+    pub(crate) fn restart_with_higher_limit(&mut self, next: String) {
         for part in &mut self.parts {
             part.reset();
             part.disputed = None;
@@ -274,8 +258,9 @@ impl ListState {
         self.empty_page_next = Some(next);
     }
 
-    /// The scans to request now. Call this after every change, before [`ListState::quorum_state`].
-    pub(crate) fn next(&mut self) -> Vec<NodeScan> {
+    /// Returns the scans to send now. Call this after every change, before
+    /// [`ListState::quorum_state`].
+    pub(crate) fn next_scans(&mut self) -> Vec<NodeScan> {
         self.plan_scans(|part| part.state_if_all_respond() != QuorumState::Reached)
     }
 
@@ -289,8 +274,8 @@ impl ListState {
     /// partitions into one scan, except for disputed ones.
     fn plan_scans(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
         let values = self.query.list.values;
-        let mut asks: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
-        for (at, part) in self.parts.iter_mut().enumerate() {
+        let mut scans: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
+        for (index, part) in self.parts.iter_mut().enumerate() {
             while !part.candidates.is_empty() && needs_more(part) {
                 let node = part.candidates.remove(0);
                 part.progress.insert(node, ScanProgress::Pending);
@@ -299,22 +284,27 @@ impl ListState {
                 if records {
                     part.sends_records = Some(node);
                 }
-                let alone = is_disputed.then_some(at);
-                asks.entry((node, records, alone)).or_default().push(at);
+                let disputed_index = is_disputed.then_some(index);
+                scans
+                    .entry((node, records, disputed_index))
+                    .or_default()
+                    .push(index);
             }
         }
-        let scan = |((node, records, alone), parts): ((_, _, Option<usize>), _)| NodeScan {
-            node,
-            records,
-            parts,
-            listed: alone
-                .and_then(|at| self.parts[at].disputed.clone())
-                .unwrap_or_default(),
-        };
-        asks.into_iter().map(scan).collect()
+        scans
+            .into_iter()
+            .map(|((node, records, disputed_index), parts)| NodeScan {
+                node,
+                records,
+                parts,
+                listed: disputed_index
+                    .and_then(|index| self.parts[index].disputed.clone())
+                    .unwrap_or_default(),
+            })
+            .collect()
     }
 
-    /// The keys that a scan covers. The second scan of a partition ends where the page ends.
+    /// Returns the key range of a scan. A rescan stops at the page's last key.
     pub(crate) fn range_of(&self, scan: &NodeScan) -> KeyRange {
         let range = self.query.range.clone();
         match &self.ends_at {
@@ -324,21 +314,21 @@ impl ListState {
     }
 
     /// Registers an in-flight scan.
-    pub(crate) fn note_scan(&mut self, id: RequestId, scan: NodeScan) {
+    pub(crate) fn register_scan(&mut self, id: RequestId, scan: NodeScan) {
         self.scans.insert(id, scan);
     }
 
-    /// The partitions of these parts.
+    /// Maps partition indexes, as in [`NodeScan::parts`], to partitions.
     pub(crate) fn partitions<'a>(
         &'a self,
         parts: &'a [usize],
     ) -> impl Iterator<Item = Partition> + 'a {
-        parts.iter().map(|at| self.parts[*at].partition)
+        parts.iter().map(|index| self.parts[*index].partition)
     }
 
     /// Records a scan result. `reply` is `None` if the node disconnected. Returns whether the
     /// listing was waiting for this scan.
-    pub(crate) fn scan_ended(&mut self, scan: RequestId, reply: Option<ReplicaReply>) -> bool {
+    pub(crate) fn on_scan_result(&mut self, scan: RequestId, reply: Option<ReplicaReply>) -> bool {
         let Some(scan) = self.scans.remove(&scan) else {
             return false;
         };
@@ -364,8 +354,8 @@ impl ListState {
             Some(_) => ScanProgress::Scanned,
             None => ScanProgress::Lost,
         };
-        for at in &parts {
-            let part = &mut self.parts[*at];
+        for index in &parts {
+            let part = &mut self.parts[*index];
             part.progress.insert(node, progress);
             if progress == ScanProgress::Lost {
                 part.sends_records.take_if(|sender| *sender == node);
@@ -373,7 +363,9 @@ impl ListState {
         }
         if let Some(scanned) = scanned {
             match parts[..] {
-                [at] if !listed.is_empty() => self.pages.push((at, ReplicaPage { node, scanned })),
+                [index] if !listed.is_empty() => {
+                    self.pages.push((index, ReplicaPage { node, scanned }))
+                }
                 _ => self.responses.push(ScanResponse {
                     parts: parts.into_iter().collect(),
                     entries: scanned.entries,
@@ -389,14 +381,14 @@ impl ListState {
     fn is_valid(&self, scanned: &ScanPage) -> bool {
         let range = &self.query.range;
         let mut keys = scanned.entries.iter().map(|e| &e.key).chain(&scanned.upto);
-        let is_key = |key: &Bytes| !key.is_empty() && std::str::from_utf8(key).is_ok();
-        let is_within = |key: &Bytes| range.contains(key) && is_key(key);
         let is_sorted = scanned
             .entries
             .is_sorted_by(|a, b| range.order(&a.key, &b.key).is_lt());
         let last = scanned.entries.last().zip(scanned.upto.as_ref());
         let covers_all = last.is_none_or(|(last, upto)| range.order(&last.key, upto).is_le());
-        is_sorted && covers_all && keys.all(is_within)
+        is_sorted
+            && covers_all
+            && keys.all(|key| range.contains(key) && !key.is_empty() && str::from_utf8(key).is_ok())
     }
 
     /// Whether enough replicas of every partition have responded.
@@ -416,26 +408,40 @@ impl ListState {
     /// disagree, the state then expects further scans.
     pub(crate) fn page(&mut self, partition_of: impl Fn(&str) -> Partition) -> Page {
         let range = self.query.range.clone();
-        let horizons = self.responses.iter().filter_map(|t| t.upto.as_ref());
-        let horizons = horizons.chain(&self.ends_at);
+        let horizons = self
+            .responses
+            .iter()
+            .filter_map(|response| response.upto.as_ref())
+            .chain(&self.ends_at);
         let horizon = horizons.min_by(|a, b| range.order(a, b)).cloned();
-        let part_at: SmallMap<Partition, usize> = {
-            let parts = self.parts.iter().enumerate();
-            parts.map(|(at, part)| (part.partition, at)).collect()
-        };
-        let part_of = |key: &str| part_at.get(&partition_of(key)).copied();
-        let mut rests: Vec<std::slice::Iter<'_, ScanEntry>> =
-            self.responses.iter().map(|t| t.entries.iter()).collect();
-        let (mut keys, mut bytes) = (Vec::<ListPageEntry>::new(), 0);
-        let (mut disputed, mut mismatches) = (BTreeSet::new(), 0);
+        let part_indexes: SmallMap<Partition, usize> = self
+            .parts
+            .iter()
+            .enumerate()
+            .map(|(index, part)| (part.partition, index))
+            .collect();
+        let part_of = |key: &str| part_indexes.get(&partition_of(key)).copied();
+        let mut cursors: Vec<std::slice::Iter<'_, ScanEntry>> = self
+            .responses
+            .iter()
+            .map(|response| response.entries.iter())
+            .collect();
+        let mut keys = Vec::<ListPageEntry>::new();
+        let mut bytes = 0;
+        let mut disputed = BTreeSet::new();
+        let mut mismatches = 0;
         let next = loop {
-            let heads = rests.iter().filter_map(|rest| rest.as_slice().first());
-            let heads = heads.map(|e| &e.key);
+            let heads = cursors
+                .iter()
+                .filter_map(|cursor| cursor.as_slice().first())
+                .map(|e| &e.key);
             let Some(key) = heads.min_by(|a, b| range.order(a, b)).cloned() else {
                 break horizon;
             };
-            let is_beyond = |horizon: &Bytes| range.order(&key, horizon).is_gt();
-            if horizon.as_ref().is_some_and(is_beyond) {
+            if horizon
+                .as_ref()
+                .is_some_and(|horizon| range.order(&key, horizon).is_gt())
+            {
                 break horizon;
             }
             // Keys with a mismatch may be deleted, so they count only against the scan limit.
@@ -445,15 +451,15 @@ impl ListState {
                 break keys.last().map(|last| Bytes::from(last.key.clone()));
             }
             let mut record = Bytes::new();
-            let mut digests: Vec<Option<u64>> = Vec::with_capacity(rests.len());
-            for rest in &mut rests {
-                let here = rest.as_slice().first().filter(|e| e.key == key);
-                digests.push(here.map(|e| e.digest));
-                if let Some(entry) = here {
+            let mut digests: Vec<Option<u64>> = Vec::with_capacity(cursors.len());
+            for cursor in &mut cursors {
+                let current = cursor.as_slice().first().filter(|e| e.key == key);
+                digests.push(current.map(|e| e.digest));
+                if let Some(entry) = current {
                     if record.is_empty() {
                         record = entry.record.clone();
                     }
-                    rest.next();
+                    cursor.next();
                 }
             }
             // `is_valid` has checked that the key is valid UTF-8.
@@ -461,10 +467,10 @@ impl ListState {
             let first = digests.iter().flatten().next().copied();
             // Usually all responses agree, and the partition of the key need not be computed.
             let agreed = digests.iter().all(|d| *d == first) || {
-                let at = part_of(&text);
-                let covering = self.responses.iter().zip(&digests);
-                let mut covering =
-                    covering.filter(|(t, _)| at.is_some_and(|at| t.parts.contains(&at)));
+                let index = part_of(&text);
+                let mut covering = self.responses.iter().zip(&digests).filter(|(response, _)| {
+                    index.is_some_and(|index| response.parts.contains(&index))
+                });
                 covering.all(|(_, digest)| *digest == first)
             };
             if !agreed || (self.query.list.values && record.is_empty()) {
@@ -483,46 +489,45 @@ impl ListState {
             return Page::Complete(keys, next);
         }
         self.ends_at = next;
-        let all: Vec<(usize, Bytes)> = {
-            let all = keys.into_iter();
-            let all = all.filter_map(|listed| Some((part_of(&listed.key)?, listed.key.into())));
-            all.filter(|(at, _)| disputed.contains(at)).collect()
-        };
-        self.rescan(&disputed, all, part_of);
+        let disputed_keys: Vec<(usize, Bytes)> = keys
+            .into_iter()
+            .filter_map(|listed| Some((part_of(&listed.key)?, listed.key.into())))
+            .filter(|(index, _)| disputed.contains(index))
+            .collect();
+        self.rescan(&disputed, disputed_keys, part_of);
         Page::Disputed(mismatches)
     }
 
-    /// Discards the responses for these parts and prepares to rescan them. `listed` holds their
-    /// keys in the page.
+    /// Discards the responses for the `disputed` partitions and prepares to rescan them. `listed`
+    /// holds their keys in the page.
     fn rescan(
         &mut self,
         disputed: &BTreeSet<usize>,
         listed: Vec<(usize, Bytes)>,
         part_of: impl Fn(&str) -> Option<usize>,
     ) {
-        for at in disputed {
-            let part = &mut self.parts[*at];
+        for index in disputed {
+            let part = &mut self.parts[*index];
             part.reset();
             part.disputed = Some(Vec::new());
             part.rescans += 1;
         }
-        for (at, key) in listed {
-            self.parts[at].disputed.get_or_insert_default().push(key);
+        for (index, key) in listed {
+            self.parts[index].disputed.get_or_insert_default().push(key);
         }
         for response in &mut self.responses {
-            response.parts.retain(|at| !disputed.contains(at));
-            let is_settled = |entry: &ScanEntry| {
-                let at = part_of(&String::from_utf8_lossy(&entry.key));
-                at.is_some_and(|at| !disputed.contains(&at))
-            };
+            response.parts.retain(|index| !disputed.contains(index));
             if !response.parts.is_empty() {
-                response.entries.retain(is_settled);
+                response.entries.retain(|entry| {
+                    part_of(&String::from_utf8_lossy(&entry.key))
+                        .is_some_and(|index| !disputed.contains(&index))
+                });
             }
         }
         self.responses.retain(|response| !response.parts.is_empty());
     }
 
-    /// Merges the pages of each disputed part into a response, and returns the repairs. Call this
+    /// Merges each disputed partition's pages into a response, and returns the repairs. Call this
     /// once the quorum is reached. Pages that differ in new keys are recorded unmerged, so that
     /// [`ListState::page`] detects the mismatch.
     ///
@@ -530,31 +535,33 @@ impl ListState {
     /// If a record cannot be decoded.
     pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Rejection> {
         let mut parts: BTreeMap<usize, Vec<ReplicaPage>> = BTreeMap::new();
-        for (at, page) in std::mem::take(&mut self.pages) {
-            parts.entry(at).or_default().push(page);
+        for (index, page) in std::mem::take(&mut self.pages) {
+            parts.entry(index).or_default().push(page);
         }
         let mut merged = MergedPages::new(&self.query.range, parts.values().flatten());
         let mut repairs = Vec::new();
         let mut settled = BTreeSet::new();
-        for (at, mut pages) in parts {
-            let part = &self.parts[at];
+        for (index, mut pages) in parts {
+            let part = &self.parts[index];
             if part.rescans < RESCANS_MAX && part.differ_in_new_keys(&pages) {
                 for ReplicaPage { scanned, .. } in &mut pages {
                     scanned.entries.retain(|entry| entry.digest != NO_VALUE);
                 }
                 self.responses
                     .extend(pages.into_iter().map(|page| ScanResponse {
-                        parts: [at].into(),
+                        parts: [index].into(),
                         entries: page.scanned.entries,
                         upto: page.scanned.upto,
                     }));
                 continue;
             }
-            settled.insert(at);
+            settled.insert(index);
             let missing = merged.add(&self.query, &pages, now_ms)?;
             let partition = part.partition;
-            let missing = pages.iter().zip(missing);
-            let missing = missing.filter(|(_, changes)| !changes.is_empty());
+            let missing = pages
+                .iter()
+                .zip(missing)
+                .filter(|(_, changes)| !changes.is_empty());
             repairs.extend(missing.map(|(page, changes)| PageRepair {
                 partition,
                 node: page.node,
@@ -583,13 +590,13 @@ impl ListState {
         scans.map(|(id, _)| *id).collect()
     }
 
-    /// The response if too few replicas have responded.
+    /// Builds the response for an unmet quorum.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         if let Some(entry) = &self.newer_entry {
             return Response::Rejected(Rejection::BucketChanged(entry.clone()));
         }
         if let Some(next) = &self.empty_page_next {
-            // Only the wider scans have failed, so the empty page is still a valid response.
+            // Only the restarted scans have failed, so the empty page is still a valid response.
             return Response::Listed(Listing {
                 next: Some(next.clone()),
                 ..Listing::default()

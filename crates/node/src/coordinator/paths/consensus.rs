@@ -15,7 +15,7 @@ use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::Locality;
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::paths::owner;
-use crate::coordinator::paths::owner::OwnerSelectionCriteria;
+use crate::coordinator::paths::owner_selection::{self, OwnerSelectionCriteria};
 use crate::coordinator::prefetch::wait_for_records;
 use crate::coordinator::requirements::QuorumRequirements;
 
@@ -27,13 +27,12 @@ impl Coordinator {
         mut req: KeyRequest,
     ) -> Result<(), Rejection> {
         if req.options().sloppy == Some(true) {
-            let why = "sloppy=true is not supported in a linearizable bucket; remove the option";
-            return Err(Rejection::InvalidArgument(why.to_owned()));
+            let reason = "sloppy=true is not supported in a linearizable bucket; remove the option";
+            return Err(Rejection::InvalidArgument(reason.to_owned()));
         }
         req.target.origin = owner::origin(&req);
         let locality = owner::locality(cx, &req);
-        let ranked = || candidates(cx, &req.target, locality);
-        match destination(cx, &req, locality, ranked)? {
+        match destination(cx, &req, locality, || candidates(cx, &req.target, locality))? {
             Destination::Local => self.coordinate_as_proposer(cx, req),
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::proposer(locality), nodes)
@@ -48,7 +47,7 @@ impl Coordinator {
         req: KeyRequest,
     ) -> Result<(), Rejection> {
         cx.check_may_propose(req.target.vnode)?;
-        // For its own clients, this node has already tried the better replicas.
+        // For a request from a local client, this node has already tried the better replicas.
         if let Some(sender) = req.forwarded_by() {
             cx.check_owner_space(req.target.vnode)?;
             check_owner_health(cx, &req, sender)?;
@@ -66,15 +65,16 @@ impl Coordinator {
     }
 }
 
-/// Rejects a request from outside the layouts if a healthy replica has replaced this node as the
-/// owner. Its sender gets no health reports, and would move the ownership back, which restarts all
-/// lock leases.
+/// Rejects a request from a non-member node if a healthy replica has replaced this node as the
+/// owner. Non-members receive no health reports, so the request would move ownership back here and
+/// restart all lock leases.
 fn check_owner_health(cx: &NodeContext, req: &KeyRequest, sender: NodeId) -> Result<(), Rejection> {
     if cx.layouts.node(sender).is_some() {
         return Ok(());
     }
-    let (me, locality) = (cx.config.me, owner::locality(cx, req));
-    let replicas = Vec::from_iter(locality.replicas(cx, &req.target).copied());
+    let me = cx.config.me;
+    let locality = owner::locality(cx, req);
+    let replicas: Vec<_> = locality.replicas(cx, &req.target).copied().collect();
     if cx.is_degraded(me, &replicas) && candidates(cx, &req.target, locality).first() != Some(&me) {
         return Err(Rejection::Recovering("node is degraded".to_owned()));
     }
@@ -92,7 +92,7 @@ pub(crate) fn needs_quorum_read(request: &Request, target: &KeyTarget, is_caught
 pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
     let should_propose = cx.check_should_propose(target.vnode).is_ok();
     let criteria = OwnerSelectionCriteria {
-        is_self_eligible: should_propose && owner::is_eligible(cx, target),
+        is_self_eligible: should_propose && owner_selection::is_eligible(cx, target),
         // A Paxos majority may span regions.
         needs_regional_quorum: false,
     };

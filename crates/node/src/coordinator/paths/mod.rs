@@ -8,9 +8,14 @@
 //!
 //! Each module has the routing and the read-before-write rule of its path. They share quorum reads
 //! (`read::get`), write planning (`write::plan`) and replication (`write::put`).
+//!
+//! [`owner_selection`] ranks the candidate owners, and [`collection_reads`] routes quorum reads of
+//! large Redis collections to the owner.
 
+mod collection_reads;
 pub(crate) mod consensus;
 pub(crate) mod owner;
+mod owner_selection;
 pub(crate) mod quorum;
 
 use quorate_crdt::Operation;
@@ -25,11 +30,11 @@ use crate::coordinator::operations::{DecodedOperations, operations_of};
 /// How a request is ordered relative to concurrent requests for the same key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RequestClass {
-    /// Not at all, as in Dynamo. Concurrent writes merge.
+    /// Unordered, as in Dynamo. Concurrent writes merge.
     Quorum,
-    /// By one replica, as long as the replicas can reach each other.
+    /// Ordered by one replica, as long as the replicas can reach each other.
     OwnerSerialized,
-    /// By Multi-Paxos.
+    /// Ordered by Multi-Paxos.
     Consensus,
 }
 
@@ -72,7 +77,8 @@ pub(crate) fn failover_candidates(
     let Some((bucket, key)) = request.target() else {
         return Vec::new();
     };
-    let (target, locality) = (cx.target(bucket, key), constraints.locality);
+    let target = cx.target(bucket, key);
+    let locality = constraints.locality;
     if !constraints.needs_owner {
         return quorum::candidates(cx, request, &target, locality);
     }
@@ -80,7 +86,7 @@ pub(crate) fn failover_candidates(
     match classify(request, &operations, &target.policy) {
         RequestClass::Consensus => consensus::candidates(cx, &target, locality),
         RequestClass::OwnerSerialized | RequestClass::Quorum => {
-            owner::candidates(cx, &target, locality)
+            owner_selection::candidates(cx, &target, locality)
         }
     }
 }

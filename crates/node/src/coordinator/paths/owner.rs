@@ -6,24 +6,21 @@
 //! can both succeed only if their coordinators cannot reach each other.
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Condition, KeyWrite, OwnershipId, Rejection, Request};
-use quorate_ring::NodeId;
+use quorate_protocol::{Action, Condition, OwnershipId, Rejection, Request};
 
-use crate::cluster::clocks::ClockState;
 use crate::cluster::target::{KeyTarget, RemoteOrigin};
 use crate::context::NodeContext;
-use crate::context::lifecycle::permission_to_coordinate;
 use crate::coordinator::Coordinator;
 use crate::coordinator::destination::{Destination, RoutingConstraints, destination};
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::ownership::ownership_of;
-use crate::coordinator::paths::quorum;
+use crate::coordinator::paths::{owner_selection, quorum};
 use crate::coordinator::prefetch::wait_for_write;
 use crate::coordinator::reservations::ReservationDecision;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::write::plan::ReadBeforeWrite;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::KeyMutation;
 
 impl Coordinator {
     /// Forwards, queues or coordinates an owner-serialized request.
@@ -34,17 +31,20 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         req.target.origin = origin(&req);
         let locality = locality(cx, &req);
-        let ranked = || candidates(cx, &req.target, locality);
-        match destination(cx, &req, locality, ranked)? {
+        match destination(cx, &req, locality, || {
+            owner_selection::candidates(cx, &req.target, locality)
+        })? {
             Destination::Local => self.coordinate_as_owner(cx, req),
             Destination::Forward(nodes) => {
                 self.forward(cx, req, RoutingConstraints::owner(locality), nodes)
             }
             Destination::NoReplica => {
-                // Right after a start, the owner may be up but not connected yet.
-                let replicas = || locality.nodes(cx, &req.target);
-                if replicas().any(|node| cx.may_connect_soon(node)) {
-                    return Err(cx.no_replica_reachable(replicas()));
+                // Right after this node starts, the owner may be up but not connected yet.
+                if locality
+                    .nodes(cx, &req.target)
+                    .any(|node| cx.may_connect_soon(node))
+                {
+                    return Err(cx.no_replica_reachable(locality.nodes(cx, &req.target)));
                 }
                 self.coordinate_as_fallback(cx, req, locality, read_before_write)
             }
@@ -101,8 +101,8 @@ impl Coordinator {
     }
 }
 
-/// The read-before-write rule: that of the quorum path, except in two cases in which the owner can
-/// rely on its own copy.
+/// The read-before-write rule. It matches the quorum path's, except for two cases in which the
+/// owner can rely on its local record.
 fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) -> ReadBeforeWrite {
     let kind = target.policy.values;
     match key.condition {
@@ -115,7 +115,8 @@ fn read_before_write(cx: &NodeContext, target: &KeyTarget, key: &KeyMutation) ->
     }
 }
 
-/// Redis commands run on the owner's copy, unless it is missing or may be stale.
+/// Redis commands run on the owner's local record without a read, unless the replica is incomplete
+/// or may be stale.
 fn read_before_commands(
     cx: &NodeContext,
     target: &KeyTarget,
@@ -124,7 +125,7 @@ fn read_before_commands(
     // Read-only commands are not replicated, so nothing else would notice a second owner.
     let may_be_stale = cx.may_miss_exclusive_writes(target)
         || (key.write.only_reads() && has_unreachable_replica_in_region(cx, target));
-    if !is_blind(key) && (may_be_stale || !cx.has_complete_copy(target.vnode)) {
+    if !is_blind(key) && (may_be_stale || !cx.has_readable_replica(target.vnode)) {
         ReadBeforeWrite::Required
     } else if may_be_stale {
         // Without a read, a blind write can lose to an earlier one that this node has missed.
@@ -137,7 +138,7 @@ fn read_before_commands(
 /// In a bucket with siblings, a stale comparison loses no data: a value that the owner has missed
 /// survives as a sibling.
 fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBeforeWrite {
-    if target.is_away_from_home() || !cx.has_complete_copy(target.vnode) {
+    if target.is_away_from_home() || !cx.has_readable_replica(target.vnode) {
         ReadBeforeWrite::Required
     } else if cx.may_miss_exclusive_writes(target) {
         ReadBeforeWrite::BestEffort
@@ -146,7 +147,7 @@ fn read_before_compare_and_set(cx: &NodeContext, target: &KeyTarget) -> ReadBefo
     }
 }
 
-/// Whether the commands of a write have the same effect whatever the key holds.
+/// Whether a write's commands have the same effect regardless of the stored value.
 fn is_blind(key: &KeyMutation) -> bool {
     let quorate_crdt::Action::Change(change) = &key.write.action else {
         return false;
@@ -156,11 +157,13 @@ fn is_blind(key: &KeyMutation) -> bool {
 
 fn has_unreachable_replica_in_region(cx: &NodeContext, target: &KeyTarget) -> bool {
     let placement = &target.policy.placement;
-    let mut replicas = placement.readers(target.vnode.partition).iter();
-    replicas.any(|replica| {
-        let is_reachable = replica.node == cx.config.me || cx.is_up(replica.node);
-        replica.region == placement.region() && !is_reachable
-    })
+    placement
+        .readers(target.vnode.partition)
+        .iter()
+        .any(|replica| {
+            let is_reachable = replica.node == cx.config.me || cx.is_up(replica.node);
+            replica.region == placement.region() && !is_reachable
+        })
 }
 
 /// With `local_conditions`, each region has its own owner. Otherwise one owner serves all regions.
@@ -172,80 +175,27 @@ pub(super) fn locality(cx: &NodeContext, req: &KeyRequest) -> Locality {
     }
 }
 
-/// A conditional write uses the local quorum of its owner. A Redis write also needs that of its
-/// origin, because its client expects to read it afterwards.
+/// Returns the remote region whose quorum the request needs in addition to the owner's. A
+/// conditional write uses only the owner's local quorum. A Redis write also needs the quorum of its
+/// origin region, because its client expects to read the write afterwards.
 pub(super) fn origin(req: &KeyRequest) -> Option<RemoteOrigin> {
-    let origin = remote_origin(req).filter(|_| req.target.policy.values.is_exclusive)?;
+    if !req.target.policy.values.is_exclusive {
+        return None;
+    }
+    let origin = remote_origin(req)?;
     Some(RemoteOrigin {
         needs_owner_quorum: true,
         ..origin
     })
 }
 
-/// The reachable replicas that can be the owner, best first.
-pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
-    let criteria = OwnerSelectionCriteria {
-        is_self_eligible: is_eligible(cx, target),
-        needs_regional_quorum: true,
-    };
-    criteria.rank(cx, target, locality)
-}
-
-/// Whether this node can serve as the owner. A slow disk does not disqualify it: that rejects only
-/// some writes, so the ownership would flap.
-pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
-    cx.may(permission_to_coordinate(target.id))
-        && cx.replica.is_complete(target.vnode)
-        && (!target.policy.values.needs_clock_to_own()
-            || cx.clock_state() == ClockState::Synchronized)
-}
-
-/// The path-specific inputs to the choice of an owner.
-pub(super) struct OwnerSelectionCriteria {
-    /// If false, this node ranks itself behind the other replicas of equal health.
-    pub(super) is_self_eligible: bool,
-    /// Whether to avoid regions in which degraded replicas leave no working majority.
-    pub(super) needs_regional_quorum: bool,
-}
-
-impl OwnerSelectionCriteria {
-    /// The reachable replicas in preference list order, so that all nodes choose the same owner.
-    /// Stopping and degraded nodes come last.
-    pub(super) fn rank(
-        &self,
-        cx: &NodeContext,
-        target: &KeyTarget,
-        locality: Locality,
-    ) -> Vec<NodeId> {
-        let me = cx.config.me;
-        let all = &Vec::from_iter(locality.replicas(cx, target).copied());
-        let degraded = Vec::from_iter(all.iter().filter(|it| cx.is_degraded(it.node, all)));
-        let lacks_regional_quorum = |node: NodeId| {
-            degraded.iter().any(|it| {
-                it.region == target.policy.placement.region_of(node)
-                    && !cx.has_working_majority(it.region, all)
-            })
-        };
-        let nodes = all.iter().map(|replica| replica.node);
-        let mut nodes = Vec::from_iter(nodes.filter(|node| *node == me || cx.is_up(*node)));
-        nodes.sort_by_key(|&node| {
-            (
-                cx.is_stopping(node),
-                self.needs_regional_quorum && lacks_regional_quorum(node),
-                degraded.iter().any(|it| it.node == node),
-                node == me && !self.is_self_eligible,
-            )
-        });
-        nodes
-    }
-}
-
-/// Rejects a request that this node would reject as the owner, before it moves the ownership.
+/// Rejects a request up front if this node would reject it as the owner, so that ownership does not
+/// move needlessly.
 fn check_may_own(cx: &NodeContext, req: &KeyRequest) -> Result<(), Rejection> {
     if cx.replica.is_full() && may_add_data(req) {
         cx.replica.check_space_in(req.target.id)?;
     }
-    if req.target.policy.values.needs_clock_to_own() {
+    if req.target.policy.values.owner_needs_accurate_clock() {
         cx.check_clock()?;
     }
     Ok(())
@@ -256,6 +206,8 @@ fn may_add_data(req: &KeyRequest) -> bool {
     if let Request::Get(get) = &req.request {
         return get.options.before_write;
     }
-    let is_put = |key: &KeyWrite| matches!(key.action, Action::Put(_));
-    req.writes().iter().any(is_put) || req.operations.iter().flatten().any(Operation::adds)
+    req.writes()
+        .iter()
+        .any(|key| matches!(key.action, Action::Put(_)))
+        || req.operations.iter().flatten().any(Operation::adds)
 }

@@ -1,8 +1,7 @@
 //! The quorum path, as in Dynamo: any replica coordinates, or a fallback if none is reachable.
 
-use bytes::Bytes;
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, KeyWrite, Quorum, Rejection, Request};
+use quorate_protocol::{Action, KeyWrite, Rejection, Request};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -15,18 +14,12 @@ use crate::coordinator::destination::{Destination, RoutingConstraints, destinati
 use crate::coordinator::key_request::KeyRequest;
 use crate::coordinator::locality::{Locality, remote_origin};
 use crate::coordinator::operations::purpose_of;
-use crate::coordinator::paths::owner;
+use crate::coordinator::paths::collection_reads;
 use crate::coordinator::prefetch::wait_for_write;
-use crate::coordinator::read::state::ReadPurpose;
 use crate::coordinator::requirements::QuorumRequirements;
 use crate::coordinator::write::plan::{ReadBeforeWrite, ReadRule, WritePlan};
 use crate::permissions::Permission;
-use crate::replica::rows::KeyRef;
-use crate::replica::write::change::{KeyMutation, check_response_bytes};
-
-/// A replica serves reads with larger replies itself. At the write owner, they would compete with
-/// replication for its event loop and its send queues.
-const OWNER_REPLY_BYTES_MAX: u32 = 32 << 10;
+use crate::replica::write::KeyMutation;
 
 impl Coordinator {
     /// Forwards, parks or coordinates a quorum request.
@@ -37,21 +30,21 @@ impl Coordinator {
     ) -> Result<(), Rejection> {
         req.target.origin = remote_origin(&req);
         let locality = Locality::of(cx, &req, may_need_read_quorum);
-        let ranked = || candidates(cx, &req.request, &req.target, locality);
-        match destination(cx, &req, locality, ranked)? {
-            Destination::Local => match wait_for_write(cx, &req) {
-                Some(wait) => self.park(cx, req, wait),
-                None => match owner_for_read(cx, &req) {
-                    Some(owner) => {
-                        let nodes = vec![owner, cx.config.me];
-                        self.forward(cx, req, RoutingConstraints::any_replica(locality), nodes)
-                    }
-                    None => self.coordinate(cx, req, read_before_write),
-                },
-            },
-            Destination::Forward(nodes) => {
-                self.forward(cx, req, RoutingConstraints::any_replica(locality), nodes)
+        let constraints = RoutingConstraints::any_replica(locality);
+        match destination(cx, &req, locality, || {
+            candidates(cx, &req.request, &req.target, locality)
+        })? {
+            Destination::Local => {
+                if let Some(wait) = wait_for_write(cx, &req) {
+                    self.park(cx, req, wait)
+                } else if let Some(owner) = collection_reads::owner_for_read(cx, &req) {
+                    let nodes = vec![owner, cx.config.me];
+                    self.forward(cx, req, constraints, nodes)
+                } else {
+                    self.coordinate(cx, req, read_before_write)
+                }
             }
+            Destination::Forward(nodes) => self.forward(cx, req, constraints, nodes),
             Destination::NoReplica => {
                 self.coordinate_as_fallback(cx, req, locality, read_before_write)
             }
@@ -136,17 +129,23 @@ fn may_need_read_quorum(key: &KeyWrite, operations: &[Operation]) -> bool {
         || match &key.action {
             Action::Put(_) => false,
             Action::Delete => !has_context,
-            Action::Change(_) => operations.iter().any(|one| one.needs_read(has_context)),
+            Action::Change(_) => operations.iter().any(|op| op.needs_read(has_context)),
             Action::Expire(_) | Action::Lock(_) => true,
         }
 }
 
-/// A fallback never changes a TTL: if the old one expired meanwhile, all primaries would delete the
-/// value and reject the hint.
+/// Whether a fallback may coordinate the request. A fallback never changes a TTL: if the old TTL
+/// expired in the meantime, all primaries would delete the value and reject the hint.
 fn allows_fallback_coordinator(req: &KeyRequest) -> bool {
-    let changes_ttl = |key: &KeyWrite| matches!(key.action, Action::Expire(_));
-    let default = req.target.policy.defaults.sloppy;
-    req.options().sloppy.unwrap_or(default) && !req.writes().iter().any(changes_ttl)
+    let is_sloppy = req
+        .options()
+        .sloppy
+        .unwrap_or(req.target.policy.defaults.sloppy);
+    is_sloppy
+        && !req
+            .writes()
+            .iter()
+            .any(|key| matches!(key.action, Action::Expire(_)))
 }
 
 /// The reachable replicas that can coordinate a request, best first. Normally that is this node if
@@ -171,66 +170,13 @@ pub(super) fn candidates(
     } else {
         RpcKind::ForwardedRead
     };
-    let mut ranked = cx.ranked_nodes(replicas, kind);
-    // See `owner_for_read`. This node does not know the size, but has to forward the read anyway.
-    if reads_collection(request, target)
-        && let Some(owner) = regional_owner(cx, target)
-    {
+    let mut ranked = cx.rank_nodes(replicas, kind);
+    if let Some(owner) = collection_reads::preferred_coordinator(cx, request, target) {
         ranked.sort_by_key(|candidate| *candidate != (PeerResponsiveness::Responsive, owner));
     }
-    let mut nodes = Vec::from_iter(ranked.into_iter().map(|(_, node)| node));
+    let mut nodes: Vec<_> = ranked.into_iter().map(|(_, node)| node).collect();
     nodes.extend(is_replica.then_some(me));
     nodes
-}
-
-/// The commands of a get, if it has any and compares the digests of several replicas.
-fn compared_commands<'a>(request: &'a Request, target: &KeyTarget) -> Option<&'a [Bytes]> {
-    let Request::Get(get) = request else {
-        return None;
-    };
-    let r = get.options.r.unwrap_or(target.policy.defaults.r);
-    get.commands.as_deref().filter(|_| r != Quorum::Count(1))
-}
-
-fn reads_collection(request: &Request, target: &KeyTarget) -> bool {
-    compared_commands(request, target)
-        .and_then(|commands| Operation::decode(commands.first()?).ok()?.into_command())
-        .is_some_and(|command| command.is_for_collections())
-}
-
-/// The write owner, if this replica should pass it a read of a large collection that is being
-/// written. The owner sends deltas and digest requests on one ordered stream. Elsewhere, writes in
-/// flight cause digest mismatches, and each of them transfers the whole collection.
-///
-/// The commands first run here, to learn the size of their replies. This also lets this node's
-/// admission control pace the work that it sends to the owner.
-fn owner_for_read(cx: &mut NodeContext, req: &KeyRequest) -> Option<NodeId> {
-    let (Request::Get(get), target) = (&req.request, &req.target) else {
-        return None;
-    };
-    compared_commands(&req.request, target)?;
-    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
-    if req.header.forwarded || !cx.replica.is_large_and_changing(at) {
-        return None;
-    }
-    let owner = regional_owner(cx, target).filter(|owner| !cx.is_stalled(*owner))?;
-    let Ok(ReadPurpose::Commands(commands)) = purpose_of(get, target) else {
-        return None;
-    };
-    let (rules, bytes_max) = (target.policy.rules(), cx.config.limits.value_bytes_max);
-    let check_size = |bytes| check_response_bytes(bytes, Some(OWNER_REPLY_BYTES_MAX));
-    let replies = cx
-        .replica
-        .speculate(at, rules, &commands, bytes_max, check_size)?;
-    replies.result.is_ok().then_some(owner)
-}
-
-/// The write owner, if it is another healthy node in this region.
-fn regional_owner(cx: &NodeContext, target: &KeyTarget) -> Option<NodeId> {
-    let placement = &target.policy.placement;
-    let owner = *owner::candidates(cx, target, Locality::PreferLocal).first()?;
-    let is_near = placement.region_of(owner) == placement.region();
-    (is_near && owner != cx.config.me && !cx.health.avoids(owner)).then_some(owner)
 }
 
 /// Whether this node has a synchronized bucket table, disk capacity for a write, and a complete

@@ -27,7 +27,7 @@ use crate::replica::write::change::check_response_bytes;
 use crate::time::Time;
 
 impl Coordinator {
-    /// Starts a read of a key's replicas.
+    /// Starts a quorum read of a key.
     pub(crate) fn read(
         &mut self,
         cx: &mut NodeContext,
@@ -43,8 +43,9 @@ impl Coordinator {
         check_readable(cx, &target, &requirements)?;
         // This node comes first, because reading its own record costs no message.
         let mut candidates = vec![cx.config.me];
-        candidates.extend(cx.ranked(replicas, RpcKind::Read));
-        // A fallback lacks the writes of the replica that was the owner before.
+        candidates.extend(cx.rank_replicas(replicas, RpcKind::Read));
+        // The pre-read of an exclusive write prefers primaries, because a fallback lacks the
+        // previous owner's writes.
         let needs_primaries =
             request_cx.ownership.is_some() && cx.check_reachable(&requirements.r).is_ok();
         let sloppy = requirements.sloppy && !needs_primaries;
@@ -59,22 +60,24 @@ impl Coordinator {
         }
         let id = self.start(cx, request_cx, RequestKind::Read(state));
         self.advance_read(cx, id);
-        self.watch_read(cx, id);
+        self.arm_hedge_and_probe(cx, id);
         Ok(id)
     }
 
-    /// Sends the messages that a read needs now, and ends the read if it is done.
+    /// Sends the queries that a read currently needs, and completes the read if it has an outcome.
     pub(crate) fn advance_read(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         loop {
             let Some((request_cx, read)) = self.read_request_mut(id) else {
                 return;
             };
-            // An incomplete replica builds only on the values that the read returns.
-            if read.purpose.parent_write().is_some() && !cx.has_complete_copy(read.target.vnode) {
+            // An incomplete replica cannot rely on its cached record, so its write needs the values
+            // from the read.
+            if read.purpose.parent_write().is_some() && !cx.has_readable_replica(read.target.vnode)
+            {
                 read.speculative = None;
             }
-            let queries = read.next(now);
+            let queries = read.next_queries(now);
             if queries.is_empty() {
                 break;
             }
@@ -85,11 +88,12 @@ impl Coordinator {
                 cx.emit(Event::FallbackRead);
                 request_cx.explain(|log| log.add_fallback(&cx.layouts, fallback, primary));
             }
-            request_cx.explain(|log| log.queried(now, &queries));
-            let (deadline, target) = (request_cx.deadline, read.target.clone());
+            request_cx.explain(|log| log.record_queries(now, &queries));
+            let deadline = request_cx.deadline;
+            let target = read.target.clone();
             self.send_queries(cx, id, deadline, &target, queries);
         }
-        let replaces_recovering = self.replaces_recovering(cx, id);
+        let replaces_recovering = self.may_replace_recovering_primary(cx, id);
         let Some(read) = self.read_state_mut(id) else {
             return;
         };
@@ -101,7 +105,7 @@ impl Coordinator {
             }
             QuorumState::Unreachable => {
                 let response = read.quorum_failure(QuorumFailure::Unreachable);
-                if !self.retry_read(cx, id) && !self.awaits_reconnect(cx, id) {
+                if !self.retry_read(cx, id) && !self.try_wait_for_reconnect(cx, id) {
                     self.finish(cx, id, response);
                 }
             }
@@ -110,16 +114,17 @@ impl Coordinator {
     }
 
     /// Whether a fallback may replace a recovering primary in a pre-read. Recovery can take hours,
-    /// and increments and additions must stay available. Conditions and pops are rejected instead.
-    /// A newly started coordinator also rejects, because it will soon reach more primaries.
-    fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
+    /// during which increments and additions must remain available. Conditional writes and pops are
+    /// rejected instead, as are all writes on a newly started coordinator, which will soon reach
+    /// more primaries.
+    fn may_replace_recovering_primary(&self, cx: &NodeContext, id: RequestId) -> bool {
         let rejected = self.read_state(id).filter(|read| read.rejection.is_some());
         let write = rejected.and_then(|read| self.pre_read_state(read.purpose.parent_write()?));
         let keys = write.map(|write| &write.write_plan.keys);
         keys.is_some_and(|keys| keys.iter().all(|key| !key.plan.needs_primary)) && !cx.is_starting()
     }
 
-    /// Sends the messages of a read to replicas.
+    /// Sends a read's queries to replicas.
     pub(crate) fn send_queries(
         &mut self,
         cx: &mut NodeContext,
@@ -129,7 +134,10 @@ impl Coordinator {
         queries: Vec<ReplicaQuery>,
     ) {
         let now = cx.now;
-        let trace = self.requests.get(&id).and_then(|c| c.request_cx.trace);
+        let trace = self
+            .requests
+            .get(&id)
+            .and_then(|state| state.request_cx.trace);
         let requirements = self.read_state(id).map(|read| &read.requirements);
         let strict = requirements.is_some_and(ReadRequirements::is_strict);
         let session = requirements.and_then(|requirements| requirements.session.as_deref());
@@ -169,7 +177,7 @@ impl Coordinator {
             } else if cx.is_up(query.node) {
                 cx.record_request(query.node, message_id, RpcKind::Read);
                 let header = Header {
-                    layout_version: cx.layouts.reading().version(),
+                    layout_version: cx.layouts.read_layout().version(),
                     trace,
                     ..cx.header(deadline)
                 };
@@ -179,7 +187,7 @@ impl Coordinator {
                     read.on_disconnect(query.node);
                 }
                 if let Some(log) = &mut state.request_cx.explain_log {
-                    log.lost(now, query.node);
+                    log.record_disconnect(now, query.node);
                 }
             }
         }
@@ -205,12 +213,12 @@ impl Coordinator {
             ReplicaReply::Digest(digest) => read.on_digest(from, Digest(digest)),
             ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
                 Ok(record) => read.on_record(from, record, DotSet::new(), repeats),
-                Err(_) => read.lost(from),
+                Err(_) => read.mark_failed(from),
             },
             ReplicaReply::Incomplete { record, removed } => {
                 match decode_reply(&record).and_then(|r| Ok((r, DotSet::decode(&removed)?))) {
                     Ok((record, removed)) => read.on_record(from, record, removed, repeats),
-                    Err(_) => read.lost(from),
+                    Err(_) => read.mark_failed(from),
                 }
             }
             // The read restarts once this node has the peer's layouts.
@@ -220,27 +228,28 @@ impl Coordinator {
             }
             ReplicaReply::Rejected(rejection) => {
                 read.rejection = Some(rejection);
-                read.lost(from);
+                read.mark_failed(from);
             }
-            _ => read.lost(from),
+            _ => read.mark_failed(from),
         }
         self.advance_read(cx, id);
     }
 
     /// Queries all remaining replicas, because the first ones have not replied in time.
     pub(crate) fn escalate_read(&mut self, cx: &mut NodeContext, id: RequestId) {
-        if self.postpones_escalation(cx, id) {
+        if self.try_postpone_escalation(cx, id) {
             return;
         }
         let Some((request_cx, read)) = self.read_request_mut(id) else {
             return;
         };
         let queries = read.escalate(cx.now);
-        request_cx.explain(|log| log.queried(cx.now, &queries));
+        request_cx.explain(|log| log.record_queries(cx.now, &queries));
         if !queries.is_empty() {
             cx.emit(Event::ReadEscalated);
         }
-        let (deadline, target) = (request_cx.deadline, read.target.clone());
+        let deadline = request_cx.deadline;
+        let target = read.target.clone();
         self.send_queries(cx, id, deadline, &target, queries);
         self.advance_read(cx, id);
     }
@@ -269,17 +278,18 @@ impl Coordinator {
         self.repair_replicas(cx, &mut request_cx, &read.target, repairs);
         let session = read.requirements.session.as_deref();
         let rules = read.target.policy.rules();
-        let log = request_cx.explain_log.as_mut();
-        if let Some(log) = log.filter(|_| rules.properties().has_siblings) {
-            log.read_siblings(&outcome.record, now_ms);
+        if rules.properties().has_siblings
+            && let Some(log) = &mut request_cx.explain_log
+        {
+            log.explain_read_siblings(&outcome.record, now_ms);
         }
         if outcome.record.expired(now_ms).next().is_some() {
             cx.emit(Event::ExpiredHidden);
         }
-        if let Some(of) = read.purpose.parent_write() {
+        if let Some(parent) = read.purpose.parent_write() {
             let record = outcome.record.into_owned();
             let read = KeyRead {
-                of,
+                parent,
                 read: id,
                 found: Ok(KeyReadResult {
                     holders: read.holders_of(&record),
@@ -295,10 +305,12 @@ impl Coordinator {
         if let Some(session) = session {
             outcome.record = Cow::Owned(session.without_removed(&outcome.record));
         }
-        let shown = self.response_to_read(cx, &read, &outcome.record, now_ms);
-        let mut response = shown.map_or_else(Response::Rejected, Response::from);
+        let key_response = self.response_to_read(cx, &read, &outcome.record, now_ms);
+        let mut response = key_response.map_or_else(Response::Rejected, Response::from);
         slow_log_entry.report(&response, cx);
-        if let Some(session) = session.filter(|_| !matches!(response, Response::Rejected(_))) {
+        if let Some(session) = session
+            && !matches!(response, Response::Rejected(_))
+        {
             let session = read.session_after(session, &outcome.record, now_ms);
             let options = &read.requirements.options;
             response = self.wrap_in_session(cx, &read.target, options, &session, &response);
@@ -310,18 +322,18 @@ impl Coordinator {
 /// Computes the result of a read from the record cache, if its purpose allows that.
 fn speculate(cx: &mut NodeContext, read: &ReadState) -> Option<SpeculativeReplies> {
     let target = &read.target;
-    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+    let key = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
     match &read.purpose {
         ReadPurpose::Commands(commands) => {
             let bytes_max = cx.config.limits.value_bytes_max;
             let limit = read.requirements.options.response_bytes_max;
             cx.replica
-                .speculate(at, target.policy.rules(), commands, bytes_max, |bytes| {
+                .speculate(key, target.policy.rules(), commands, bytes_max, |bytes| {
                     check_response_bytes(bytes, limit)
                 })
         }
         ReadPurpose::FreshnessCheck(_) => Some(SpeculativeReplies {
-            digest: cx.replica.cached_digest(at)?,
+            digest: cx.replica.cached_digest(key)?,
             result: Ok(Bytes::new()),
         }),
         ReadPurpose::Response | ReadPurpose::Write(_) | ReadPurpose::Bounds(_) => None,
@@ -334,20 +346,18 @@ fn local_copy(cx: &mut NodeContext, read: &ReadState) -> Option<LocalCopy> {
     let target = &read.target;
     if !matches!(read.purpose, ReadPurpose::Write(_))
         || !target.policy.values.has_items
-        || !cx.has_complete_copy(target.vnode)
+        || !cx.has_readable_replica(target.vnode)
     {
         return None;
     }
-    let at = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
-    cx.replica.local_copy(at)
+    let key = KeyRef::new(target.vnode, target.id, target.key.as_bytes());
+    cx.replica.local_copy(key)
 }
 
 /// Lets reachable fallbacks replace primaries that do not respond to a read.
 fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
-    let (placement, partition) = (
-        read.target.policy.placement.clone(),
-        read.target.vnode.partition,
-    );
+    let placement = read.target.policy.placement.clone();
+    let partition = read.target.vnode.partition;
     let mut fallbacks = placement.fallbacks(partition).to_vec();
     fallbacks.retain(|fallback| cx.is_up(fallback.node));
     // This node comes first, because reading its own hints costs no message.
@@ -361,12 +371,13 @@ fn check_readable(
     target: &KeyTarget,
     requirements: &ReadRequirements,
 ) -> Result<(), Rejection> {
-    let up = |n: NodeId| cx.is_up(n) || n == cx.config.me;
-    let met = |quorum: &QuorumSpec| quorum.quorum_state(up, |_| false) == QuorumState::Reached;
-    if !met(&requirements.pr) {
+    let is_up = |node: NodeId| cx.is_up(node) || node == cx.config.me;
+    let is_reachable =
+        |quorum: &QuorumSpec| quorum.quorum_state(is_up, |_| false) == QuorumState::Reached;
+    if !is_reachable(&requirements.pr) {
         cx.check_reachable(&requirements.pr)?;
     }
-    if met(&requirements.r) {
+    if is_reachable(&requirements.r) {
         Ok(())
     } else if requirements.sloppy {
         cx.check_reachable_sloppy(target, &requirements.r)

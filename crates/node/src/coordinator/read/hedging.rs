@@ -28,7 +28,7 @@ use crate::coordinator::{Coordinator, RequestKind, Timer};
 use crate::permissions::Permission;
 use crate::time::Time;
 
-/// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
+/// The cost of one hedge, in budget units. Each deposit adds `hedge_percent` units.
 const PRICE: u64 = 100;
 /// The idle time after which a replica may be probed. A recovered replica receives reads again
 /// after about a second, and each node probes it at most once per second.
@@ -62,29 +62,29 @@ impl HedgeBudget {
 
     /// Deposits one request's contribution.
     pub(crate) fn deposit(&mut self, limits: &Limits) {
-        let paid = self.budget.saturating_add(limits.hedge_percent.into());
-        self.budget = paid.min(HedgeBudget::burst(limits));
+        let balance = self.budget.saturating_add(limits.hedge_percent.into());
+        self.budget = balance.min(HedgeBudget::burst(limits));
     }
 
     /// Withdraws the cost of a hedge. Returns false if the budget is too low.
     pub(crate) fn try_spend(&mut self) -> bool {
-        let left = self.budget.checked_sub(PRICE);
-        self.budget = left.unwrap_or(self.budget);
-        left.is_some()
+        let remaining = self.budget.checked_sub(PRICE);
+        self.budget = remaining.unwrap_or(self.budget);
+        remaining.is_some()
     }
 }
 
 impl Coordinator {
     /// Sets a read's first timer after its initial queries, and occasionally probes another
     /// replica.
-    pub(crate) fn watch_read(&mut self, cx: &mut NodeContext, id: RequestId) {
+    pub(crate) fn arm_hedge_and_probe(&mut self, cx: &mut NodeContext, id: RequestId) {
         self.hedging.deposit(&cx.config.limits);
         self.hedging.unprobed = self.hedging.unprobed.saturating_add(1);
         let Some(read) = self.read_state(id) else {
             return;
         };
         if self.hedging.unprobed >= PROBE_SHARE
-            && let Some(node) = self.to_probe(cx, read.untried())
+            && let Some(node) = self.node_to_probe(cx, read.untried_candidates())
         {
             let target = read.target.clone();
             self.probe(cx, node, &target);
@@ -92,60 +92,58 @@ impl Coordinator {
         self.set_read_timer(cx, id);
     }
 
-    /// Sets the timer of a read, either for a hedge or for the escalation. A hedge is due when a
-    /// replica is overdue. The escalation is due at the escalation timeout, but not before a
-    /// replica is overdue.
+    /// Sets a read's hedge or escalation timer. A hedge is due as soon as a replica is overdue. The
+    /// escalation is due at the escalation timeout, but never before a replica is overdue.
     fn set_read_timer(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         let Some(read) = self.read_state(id) else {
             return;
         };
-        let overdue = self.overdue_at(cx, read.awaited());
+        let overdue = self.overdue_at(cx, read.pending_queries());
         let request_cx = &self.requests[&id].request_cx;
         let timeout = cx.config.limits.read_escalation_timeout;
         let escalates_at = request_cx.began.after(timeout);
-        let may_hedge = !read.is_hedged() && !read.untried().is_empty();
-        let timer = match overdue {
+        let may_hedge = !read.is_hedged() && !read.untried_candidates().is_empty();
+        let (due_at, timer) = match overdue {
             Some(at) if may_hedge && at < escalates_at => (at, Timer::Hedge),
             Some(at) => (at.max(escalates_at), Timer::Escalation),
             None => (escalates_at, Timer::Escalation),
         };
         // A timer in the past is due now.
-        let timer = (timer.0.max(now), timer.1);
-        if timer.0 >= request_cx.deadline {
+        let due_at = due_at.max(now);
+        if due_at >= request_cx.deadline {
             return;
         }
         if let Some(read) = self.read_state_mut(id) {
-            read.timer = Some(timer);
-            self.timers.insert((timer.0, id, timer.1));
+            read.timer = Some((due_at, timer));
+            self.timers.insert((due_at, id, timer));
         }
     }
 
-    /// When the first of these replicas is overdue.
+    /// Returns the earliest time at which one of these replicas becomes overdue.
     fn overdue_at(
         &self,
         cx: &NodeContext,
         awaited: impl Iterator<Item = (NodeId, Time)>,
     ) -> Option<Time> {
-        let due = awaited.map(|(node, at)| at.after(cx.expected(node, RpcKind::Read)));
+        let due = awaited.map(|(node, at)| at.after(cx.overdue_after(node, RpcKind::Read)));
         due.min()
     }
 
-    /// Whether a read waits beyond its escalation timeout, because none of its replicas is overdue.
-    /// This happens if its replicas are far away or known to be slow. Sets the timer again in that
-    /// case.
-    pub(crate) fn postpones_escalation(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    /// Postpones a read's escalation if none of its replicas is overdue yet, as happens with
+    /// distant or slow replicas. Returns whether it did.
+    pub(crate) fn try_postpone_escalation(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let now = cx.now;
         let Some(read) = self.read_state(id) else {
             return false;
         };
-        let waits = self
-            .overdue_at(cx, read.awaited())
+        let is_postponed = self
+            .overdue_at(cx, read.pending_queries())
             .is_some_and(|overdue| overdue > now);
-        if waits {
+        if is_postponed {
             self.set_read_timer(cx, id);
         }
-        waits
+        is_postponed
     }
 
     /// Handles the hedge timer: queries one more replica if one is still overdue.
@@ -163,52 +161,60 @@ impl Coordinator {
             return;
         };
         let overdue: Vec<NodeId> = read
-            .awaited()
-            .filter(|(node, at)| at.after(cx.expected(*node, RpcKind::Read)) <= now)
+            .pending_queries()
+            .filter(|(node, at)| at.after(cx.overdue_after(*node, RpcKind::Read)) <= now)
             .map(|(node, _)| node)
             .collect();
         if overdue.is_empty() {
             return;
         }
-        let others = cx.ranked_nodes(read.untried().iter().copied(), RpcKind::Read);
         // An unresponsive replica would not help.
-        let mut others = others
+        let substitute = cx
+            .rank_nodes(read.untried_candidates().iter().copied(), RpcKind::Read)
             .into_iter()
-            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive);
-        let other = others.find(|(_, node)| read.can_replace(*node, &overdue));
-        let is_affordable = other.is_none() || self.hedging.try_spend();
-        let Some((_, node)) = other.filter(|_| is_affordable) else {
+            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive)
+            .find(|(_, node)| read.can_replace(*node, &overdue));
+        let Some((_, node)) = substitute else {
             read.give_up_hedging();
-            if !is_affordable {
-                cx.emit(Event::HedgeRejected);
-            }
             return;
         };
+        if !self.hedging.try_spend() {
+            read.give_up_hedging();
+            cx.emit(Event::HedgeRejected);
+            return;
+        }
         let queries = vec![read.hedge(now, node)];
         cx.emit(Event::HedgeSent);
         if let Some(log) = &mut state.request_cx.explain_log {
-            log.queried(now, &queries);
+            log.record_queries(now, &queries);
         }
-        let (deadline, target) = (state.request_cx.deadline, read.target.clone());
+        let deadline = state.request_cx.deadline;
+        let target = read.target.clone();
         self.send_queries(cx, id, deadline, &target, queries);
     }
 
-    /// Sets the timer for when the coordinator of a forwarded read is overdue.
+    /// Sets the timer that fires when the coordinator of a forwarded read is overdue.
     pub(crate) fn set_forward_timer(&mut self, cx: &mut NodeContext, id: RequestId) {
         let now = cx.now;
         let Some(forward) = self.forward_state_mut(id) else {
             return;
         };
-        let (Some(at), false) = (forward.at(), forward.untried().is_empty()) else {
+        let Some(coordinator) = forward.current_coordinator() else {
             return;
         };
-        let overdue = forward.sent_at.after(cx.expected(at, forward.rpc_kind()));
-        // A replica that has only preferred the write owner takes the read back. It waits longer
-        // than for a
-        // hedge, because a digest mismatch would add to the owner's load.
+        if forward.untried_candidates().is_empty() {
+            return;
+        }
+        let overdue = forward
+            .sent_at
+            .after(cx.overdue_after(coordinator, forward.rpc_kind()));
+        // If this replica forwarded the read only because it prefers the write owner, it
+        // coordinates the read itself instead of hedging. It waits longer than for a hedge, because
+        // a digest mismatch would add to the owner's load.
         let me = cx.config.me;
-        let is_optional =
-            forward.untried() == [me] && cx.may(Permission::Coordinate) && !cx.health.avoids(me);
+        let is_optional = forward.untried_candidates() == [me]
+            && cx.may(Permission::Coordinate)
+            && !cx.health.avoids(me);
         let timer = if is_optional {
             (
                 overdue.after(cx.config.limits.read_escalation_timeout),
@@ -233,32 +239,37 @@ impl Coordinator {
             return;
         };
         let kind = forward.rpc_kind();
-        let Some(at) = forward.at().filter(|_| !forward.untried().is_empty()) else {
+        let Some(coordinator) = forward.current_coordinator() else {
             return;
         };
-        if forward.sent_at.after(cx.expected(at, kind)) > now {
+        if forward.untried_candidates().is_empty() {
+            return;
+        }
+        if forward.sent_at.after(cx.overdue_after(coordinator, kind)) > now {
             return self.set_forward_timer(cx, id);
         }
-        let others = cx.ranked_nodes(forward.untried().iter().copied(), kind);
+        let others = cx.rank_nodes(forward.untried_candidates().iter().copied(), kind);
         let best = others
             .first()
-            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive);
-        let best = best.map(|(_, node)| *node);
-        let affordable = best.is_none() || self.hedging.try_spend();
-        forward.hedge(best.filter(|_| affordable));
-        let Some(node) = best.filter(|_| affordable) else {
-            if !affordable {
-                cx.emit(Event::HedgeRejected);
-            }
+            .filter(|(class, _)| *class != PeerResponsiveness::Unresponsive)
+            .map(|(_, node)| *node);
+        let Some(node) = best else {
+            forward.set_hedge_target(None);
             return;
         };
+        if !self.hedging.try_spend() {
+            forward.set_hedge_target(None);
+            cx.emit(Event::HedgeRejected);
+            return;
+        }
+        forward.set_hedge_target(Some(node));
         let header = Header {
             timeout_ms: remaining_ms(now, state.request_cx.deadline),
             ..forward.header.clone()
         };
         let message = Message::Request(id, header, forward.request.clone());
         if let Some(log) = &mut state.request_cx.explain_log {
-            log.forwarded(now, node);
+            log.record_forward(now, node);
         }
         cx.record_request(node, id, kind);
         cx.send(node, message);
@@ -266,14 +277,13 @@ impl Coordinator {
     }
 
     /// The first of these nodes that is due for a probe.
-    fn to_probe(&self, cx: &NodeContext, others: &[NodeId]) -> Option<NodeId> {
+    fn node_to_probe(&self, cx: &NodeContext, others: &[NodeId]) -> Option<NodeId> {
         let now = cx.now;
-        let is_due = |node: &&NodeId| {
+        others.iter().copied().find(|node| {
             let peer = cx.peers.get(node).filter(|peer| peer.up);
-            let read_at = peer.map(|peer| peer.stats.read_at());
+            let read_at = peer.map(|peer| peer.stats.last_read_at());
             read_at.is_some_and(|at| at.is_none_or(|at| now.since(at) >= PROBE_EVERY))
-        };
-        others.iter().find(is_due).copied()
+        })
     }
 
     fn probe(&mut self, cx: &mut NodeContext, node: NodeId, target: &KeyTarget) {

@@ -29,8 +29,8 @@ use crate::coordinator::{Coordinator, RequestContext, Timer};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// A repair without a reply no longer counts after this time. The reply was lost, or the replica is
-/// overloaded.
+/// How long an unanswered repair counts as in flight. After that, the reply was lost or the replica
+/// is overloaded.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The burst allowance, expressed as a duration at the configured rate.
 const BURST: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ struct PendingRepair {
 }
 
 impl PendingRepair {
-    fn is_for_keys_of(&self, other: &MergeRequest) -> bool {
+    fn covers_same_keys(&self, other: &MergeRequest) -> bool {
         let keys = self.merge.changes.iter().map(|c| (c.bucket, &c.key));
         self.merge.vnode == other.vnode && keys.eq(other.changes.iter().map(|c| (c.bucket, &c.key)))
     }
@@ -60,14 +60,16 @@ pub(crate) struct ReadRepairQueue {
     sent: SmallMap<NodeId, BTreeMap<RequestId, Time>>,
     /// The latest repair per replica and vnode.
     latest: BTreeMap<(NodeId, VnodeId), RequestId>,
-    /// When the configured rate has allowed all bytes that were sent so far.
+    /// The rate limiter's state: the time at which the configured rate catches up with the bytes
+    /// sent so far.
     paid_at: Time,
     /// The repairs that are not sent yet. Each has a [`Timer::Repair`].
     waiting: BTreeMap<RequestId, PendingRepair>,
 }
 
 impl Coordinator {
-    /// Repairs the stale replicas that a read has found. `repairs` has what each one is missing.
+    /// Repairs the stale replicas that a read has found. `repairs` holds each replica's missing
+    /// data.
     pub(super) fn repair_replicas(
         &mut self,
         cx: &mut NodeContext,
@@ -83,15 +85,17 @@ impl Coordinator {
             let key = target.key_bytes();
             let merge = MergeRequest::new(target.vnode, target.id, key, missing.encode());
             if self.send_read_repair(cx, node, merge, is_grouped, request_cx.trace) {
-                request_cx.explain(|log| log.repaired(cx.now, node, &missing));
+                request_cx.explain(|log| log.record_repair(cx.now, node, &missing));
             }
         }
     }
 
-    /// Sends a stale replica the values and tombstones that it lacks. `is_grouped` says whether the
-    /// bucket has groups. Returns false and sends nothing if the replica is unreachable, if a limit
-    /// is reached, or if a repair of the same keys is waiting. This does no harm, because the next
-    /// read finds the same difference. No request waits for the reply.
+    /// Sends a stale replica its missing values and tombstones, without waiting for the reply.
+    /// `is_grouped` is true if the bucket has key groups.
+    ///
+    /// Returns false and sends nothing if the replica is unreachable, a limit is reached, or a
+    /// repair of the same keys is already pending. Skipping a repair is harmless, because the next
+    /// read finds the same difference.
     pub(crate) fn send_read_repair(
         &mut self,
         cx: &mut NodeContext,
@@ -103,8 +107,8 @@ impl Coordinator {
         if !cx.is_up(to) {
             return false;
         }
-        let is_same = |w: &PendingRepair| w.to == to && w.is_for_keys_of(&merge);
-        if self.repairs.waiting.values().any(is_same) {
+        let mut pending = self.repairs.waiting.values();
+        if pending.any(|repair| repair.to == to && repair.covers_same_keys(&merge)) {
             return false;
         }
         let id = cx.fresh_id();
@@ -164,12 +168,12 @@ impl ReadRepairQueue {
         }
         sent.insert(id, now.after(RESPONSE_TIMEOUT));
         let rate = limits.background_bytes_per_second.max(1);
-        let takes = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
-        self.paid_at = self.paid_at.max(now).after(takes);
+        let send_time = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+        self.paid_at = self.paid_at.max(now).after(send_time);
         true
     }
 
-    /// Whether the latest repair of this vnode is still on its way to the replica.
+    /// Whether the latest repair of this vnode on `node` is still in flight.
     pub(crate) fn is_repairing(&self, now: Time, node: NodeId, vnode: VnodeId) -> bool {
         self.latest
             .get(&(node, vnode))
@@ -178,7 +182,7 @@ impl ReadRepairQueue {
     }
 
     /// Handles a reply. Returns whether it belongs to a repair.
-    pub(crate) fn responded(&mut self, id: RequestId, from: NodeId) -> bool {
+    pub(crate) fn on_reply(&mut self, id: RequestId, from: NodeId) -> bool {
         let sent = self.sent.get_mut(&from);
         sent.is_some_and(|sent| sent.remove(&id).is_some())
     }
@@ -203,8 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn repairs_in_flight_are_limited_for_each_replica() {
-        let (mut repairs, limits, now) = (ReadRepairQueue::default(), limits(2, 1 << 30), Time(0));
+    fn repairs_in_flight_are_limited_per_replica() {
+        let mut repairs = ReadRepairQueue::default();
+        let limits = limits(2, 1 << 30);
+        let now = Time(0);
         let begin = |repairs: &mut ReadRepairQueue, now, id, to| {
             repairs.begin(now, RequestId(id), NodeId(to), 1, &limits)
         };
@@ -212,13 +218,12 @@ mod tests {
         assert!(begin(&mut repairs, now, 2, 1));
         assert!(!begin(&mut repairs, now, 3, 1));
         assert!(begin(&mut repairs, now, 4, 2), "another replica");
-        assert!(!repairs.responded(RequestId(1), NodeId(2)), "not its own");
-        assert!(repairs.responded(RequestId(1), NodeId(1)));
-        assert!(!repairs.responded(RequestId(1), NodeId(1)));
+        assert!(!repairs.on_reply(RequestId(1), NodeId(2)), "not its own");
+        assert!(repairs.on_reply(RequestId(1), NodeId(1)));
+        assert!(!repairs.on_reply(RequestId(1), NodeId(1)));
         assert!(begin(&mut repairs, now, 5, 1));
         assert!(!begin(&mut repairs, now, 6, 1));
-        // Repairs without a response stop counting after a while. Repairs to a lost node stop at
-        // once.
+        // Unanswered repairs stop counting after a timeout, and repairs to a lost node immediately.
         let later = now.after(RESPONSE_TIMEOUT);
         assert!(begin(&mut repairs, later, 7, 1));
         assert!(begin(&mut repairs, later, 8, 1));
@@ -229,7 +234,8 @@ mod tests {
 
     #[test]
     fn all_repairs_share_a_limit_of_bytes_per_second() {
-        let (mut repairs, limits) = (ReadRepairQueue::default(), limits(usize::MAX, 1_000));
+        let mut repairs = ReadRepairQueue::default();
+        let limits = limits(usize::MAX, 1_000);
         let mut sent = 0;
         for ms in 0..10_000 {
             let id = RequestId(ms);
@@ -237,7 +243,7 @@ mod tests {
                 sent += 100;
             }
         }
-        // The bytes for ten seconds, and the burst.
+        // Ten seconds at the configured rate, plus the burst.
         assert!((10_000..=11_200).contains(&sent), "{sent}");
     }
 }

@@ -29,9 +29,9 @@ impl RequestKind {
 }
 
 impl Coordinator {
-    /// Whether a blocked request waits for a reconnect. The grace period starts when first needed,
-    /// and is never extended.
-    pub(crate) fn awaits_reconnect(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+    /// Makes a blocked request wait for a reconnect if it is eligible, and returns whether it now
+    /// waits. The grace period starts when first needed, and is never extended.
+    pub(crate) fn try_wait_for_reconnect(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {
             return false;
@@ -61,7 +61,7 @@ impl Coordinator {
             Some(RequestKind::Read(read)) if read.quorum_state() == QuorumState::Unreachable => {
                 read.quorum_failure(QuorumFailure::Unreachable)
             }
-            Some(RequestKind::Forward(forward)) if forward.at().is_none() => {
+            Some(RequestKind::Forward(forward)) if forward.current_coordinator().is_none() => {
                 forward.quorum_failure(QuorumFailure::Unreachable)
             }
             _ => return,
@@ -72,23 +72,27 @@ impl Coordinator {
     /// Handles a reconnect: reads that still need replies query the node, and forwarded requests
     /// without a candidate look for one again.
     pub(crate) fn on_reconnect(&mut self, cx: &mut NodeContext, node: NodeId) {
-        let waits =
-            |kind: &RequestKind| matches!(kind, RequestKind::Read(_) | RequestKind::Forward(_));
-        let waiting = self.requests.iter().filter(|(_, c)| waits(&c.kind));
-        let ids: Vec<RequestId> = waiting.map(|(id, _)| *id).collect();
+        let ids: Vec<RequestId> = self
+            .requests
+            .iter()
+            .filter(|(_, state)| {
+                matches!(state.kind, RequestKind::Read(_) | RequestKind::Forward(_))
+            })
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
-            match self.requests.get_mut(&id).map(|c| &mut c.kind) {
+            match self.requests.get_mut(&id).map(|state| &mut state.kind) {
                 Some(RequestKind::Read(read)) => {
-                    let waited = read.quorum_state() == QuorumState::Unreachable;
+                    let was_blocked = read.quorum_state() == QuorumState::Unreachable;
                     read.on_reconnect(node);
-                    if waited {
+                    if was_blocked {
                         cx.emit(Event::ReadResumedAfterReconnect);
                     }
                     self.advance_read(cx, id);
                 }
                 Some(RequestKind::Forward(forward)) => {
-                    let waited = forward.on_reconnect(node);
-                    if waited && self.send_to_next_coordinator(cx, id) {
+                    let was_blocked = forward.on_reconnect(node);
+                    if was_blocked && self.send_to_next_coordinator(cx, id) {
                         cx.emit(Event::ReadResumedAfterReconnect);
                     }
                 }

@@ -26,7 +26,8 @@ impl Coordinator {
         } else if !self.repairs.is_repairing(cx.now, from, reply.vnode)
             && let Some(repair) = repair_for(cx, reply, &present)
         {
-            // Without the delay for key groups, because the next chunk may be sealed by then.
+            // Skip the repair delay for key groups, because the next id chunk may be sealed by
+            // then.
             self.send_read_repair(cx, from, repair, false, None);
         }
     }
@@ -45,7 +46,7 @@ fn repair_for(
     let mut changes = Vec::new();
     for (bucket, key) in &reply.keys {
         let record = cx.replica.load_cached(vnode, *bucket, key).ok()?;
-        // An expiry time changes without a new dot.
+        // Always include expiry items, because an expiry time can change without a new dot.
         let missing = record
             .live()
             .iter()
@@ -58,5 +59,5 @@ fn repair_for(
             record: Record::from_parts(missing, record.tombstones().clone()).encode(),
         });
     }
-    Some(MergeRequest::of_changes(vnode, changes))
+    Some(MergeRequest::from_changes(vnode, changes))
 }

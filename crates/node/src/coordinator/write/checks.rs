@@ -33,7 +33,8 @@ pub(crate) fn check_writable(
     Ok(())
 }
 
-/// Rejects a write if replicas lack disk space, or if it stores a time and the clock is skewed.
+/// Rejects a write if replicas lack disk space, or if it stores a timestamp and the clock is
+/// skewed.
 pub(crate) fn check_space_and_clock(
     cx: &NodeContext,
     write_plan: &WritePlan,

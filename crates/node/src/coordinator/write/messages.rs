@@ -20,7 +20,7 @@ pub(super) fn send_to_primary(
 ) {
     let mut header = request_cx.replica_header(cx);
     if merge.route.may_wait {
-        // An asynchronous copy has no deadline, and saves the bytes of an unsampled trace.
+        // An asynchronous write has no deadline, and omits an unsampled trace to save bytes.
         header.timeout_ms = 0;
         header.trace = header.trace.filter(|trace| trace.is_sampled());
     } else {
@@ -37,7 +37,8 @@ pub(super) fn send_hint(
     write: &WriteState,
     hint: HintPlacement,
 ) {
-    let (fallback, primary) = (hint.fallback.node, hint.primary.node);
+    let fallback = hint.fallback.node;
+    let primary = hint.primary.node;
     let is_awaited = write.requirements.needs_ack_from(primary);
     let route = Route {
         may_wait: !is_awaited,
@@ -48,7 +49,7 @@ pub(super) fn send_hint(
     merge.hint_for = Some(primary);
     request_cx.explain(|log| {
         log.add_fallback(&cx.layouts, fallback, primary);
-        log.sent_hint(cx.now, fallback);
+        log.record_hint_sent(cx.now, fallback);
     });
     let header = request_cx.replica_header(cx);
     send(cx, id, fallback, header, merge);

@@ -2,7 +2,7 @@
 //! quorum write from beginning to end. The other modules supply its parts:
 //!
 //! - `plan` decodes a write, `pre_read` reads its keys if necessary, and `checks` rejects it early.
-//! - `state` counts acknowledgements, `messages` sends the copies, and `events` reports metrics.
+//! - `state` counts acknowledgements, `messages` contacts replicas, and `events` reports metrics.
 //! - `sloppy` chooses fallbacks, and `retry` handles rejections and lost connections.
 //! - `relay` sends a write only once to each remote region.
 

@@ -16,12 +16,12 @@ use crate::cluster::buckets::not_found;
 use crate::cluster::quorum::QuorumState;
 use crate::cluster::target::KeyTarget;
 use crate::context::NodeContext;
-use crate::coordinator::operations::{DecodedOperations, tries_header};
+use crate::coordinator::operations::{DecodedOperations, may_need_only_header};
 use crate::coordinator::requirements::{WriteRequirements, write_requirements};
 use crate::kinds::only_reads;
 use crate::replica::VnodeWrite;
 use crate::replica::session::Session;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::KeyMutation;
 use crate::replica::write::extensions::ExpiryReadState;
 
 /// The planned change to one key.
@@ -58,8 +58,10 @@ impl KeyWritePlan {
         key_write: KeyWrite,
         operations: Vec<Operation>,
     ) -> Result<Self, Rejection> {
-        let (rules, kind) = (target.policy.rules(), target.policy.values);
-        let tries_header = !options.allow_oversized && tries_header(cx, &key_write, &operations);
+        let rules = target.policy.rules();
+        let kind = target.policy.values;
+        let tries_header =
+            !options.allow_oversized && may_need_only_header(cx, &key_write, &operations);
         let KeyWrite {
             action,
             context,
@@ -68,8 +70,8 @@ impl KeyWritePlan {
         } = key_write;
         let action = action_of(cx, &target, action, operations)?;
         let context = match open_context(cx, &target, context.as_deref())? {
-            // A put without a context replaces what its session has seen. All other writes read
-            // first.
+            // A put without a context replaces the values that its session has seen. All other
+            // writes read the key first.
             None if matches!(action, quorate_crdt::Action::Put(_)) => {
                 session.and_then(|session| session.context(rules))
             }
@@ -77,7 +79,7 @@ impl KeyWritePlan {
         };
         let write = quorate_crdt::Write { action, context };
         if kind.needs_time() && cx.replica.wall_clock().now_ms == 0 {
-            // This happens only right after the start.
+            // The wall clock is unknown only right after startup.
             return Err(Rejection::Overloaded);
         }
         let condition = condition.or_else(|| implied_condition(&target, &write));
@@ -108,7 +110,8 @@ impl KeyWritePlan {
         })
     }
 
-    /// Whether the result of the pre-read is already stored as the write itself must be.
+    /// Whether the pre-read's result is already stored on enough replicas to meet the write's
+    /// quorums.
     fn is_read_replicated(&self, requirements: &WriteRequirements) -> bool {
         // A read does not wait for a sync, and a session learns of removals only from the delta.
         if requirements.durable || requirements.session.is_some() {
@@ -121,13 +124,14 @@ impl KeyWritePlan {
     }
 }
 
-/// A Redis value cannot be deleted in part, so the context of a delete must cover all of it.
+/// A Redis value cannot be partially deleted, so a delete with a context requires that the value is
+/// unchanged.
 fn implied_condition(target: &KeyTarget, write: &quorate_crdt::Write) -> Option<Condition> {
     let deletes_context = write.action == quorate_crdt::Action::Delete && write.context.is_some();
     (deletes_context && target.policy.values.has_commands).then_some(Condition::Unchanged)
 }
 
-/// A write that was planned and not sent yet.
+/// A planned write that has not been applied or sent yet.
 #[derive(Debug)]
 pub(crate) struct WritePlan {
     pub(crate) keys: Vec<KeyWritePlan>,
@@ -141,8 +145,7 @@ pub(crate) struct WritePlan {
 }
 
 impl WritePlan {
-    /// Plans a write. `target` is that of its first key, and `operations` are its decoded
-    /// operations.
+    /// Plans a write, given the target of its first key and its decoded operations.
     pub(crate) fn new(
         cx: &NodeContext,
         target: KeyTarget,
@@ -150,14 +153,16 @@ impl WritePlan {
         write: Write,
         operations: DecodedOperations,
     ) -> Result<WritePlan, Rejection> {
-        let is_one = write.keys.len() == 1;
-        let (operation, bytes) = (write.name(), write.bytes());
+        let is_single_key = write.keys.len() == 1;
+        let operation = write.name();
+        let bytes = write.bytes();
         let targets = targets_of(cx, target, session.is_some(), &write)?;
         let mut keys = Vec::with_capacity(write.keys.len());
         for ((target, key_write), operations) in targets.into_iter().zip(write.keys).zip(operations)
         {
-            let name = (!is_one).then(|| (target.bucket.clone(), key_write.key.clone()));
-            let (options, session) = (&write.options, session.as_deref());
+            let name = (!is_single_key).then(|| (target.bucket.clone(), key_write.key.clone()));
+            let options = &write.options;
+            let session = session.as_deref();
             let planned = KeyWritePlan::new(cx, target, options, session, key_write, operations);
             keys.push(planned.map_err(|rejection| match &name {
                 Some((bucket, key)) => rejection.of_key(bucket, key),
@@ -174,12 +179,12 @@ impl WritePlan {
         })
     }
 
-    /// The first key. All keys have the same replicas.
+    /// The target of the first key. All keys have the same replicas.
     pub(crate) fn target(&self) -> &KeyTarget {
         &self.keys[0].target
     }
 
-    /// Whether all its commands only read.
+    /// Whether the write consists only of read-only commands.
     pub(crate) fn only_reads(&self) -> bool {
         self.keys.iter().all(|key| key.plan.write.only_reads())
     }
@@ -214,7 +219,8 @@ impl WritePlan {
             key.plan.is_read_replicated =
                 key.plan.read.is_some() && key.is_read_replicated(requirements);
         }
-        // Writes that prune no ids skip the lookups, and assume the worst.
+        // Only writes that prune operation ids need the sync state. The others skip the lookup and
+        // assume the worst case.
         let sync_state = if self.keys.iter().any(|key| key.plan.may_prune_ids()) {
             cx.sync_state(vnode)
         } else {
@@ -239,7 +245,7 @@ impl WritePlan {
     }
 }
 
-/// The targets of all keys of a write. `first` is that of its first key.
+/// Returns the targets of all keys of a write, given the target of the `first`.
 ///
 /// # Errors
 /// If a write to several keys is part of a session.
@@ -254,7 +260,8 @@ pub(crate) fn targets_of(
             "multi-key writes are not supported in a session".to_owned(),
         ));
     }
-    let (origin, homes) = (first.origin, first.homes.clone());
+    let origin = first.origin;
+    let homes = first.homes.clone();
     let others = write.keys[1..].iter().map(|key_write| KeyTarget {
         origin,
         homes: homes.clone(),
@@ -263,7 +270,7 @@ pub(crate) fn targets_of(
     Ok(std::iter::once(first).chain(others).collect())
 }
 
-/// Converts an action for `quorate_crdt`.
+/// Validates a protocol action and converts it to a `quorate_crdt` action.
 fn action_of(
     cx: &NodeContext,
     target: &KeyTarget,
@@ -275,20 +282,20 @@ fn action_of(
     if let Some(generation) = watched.min()
         && generation < cx.buckets.entry(&target.bucket).dropped_before()
     {
-        let why = format!("bucket '{}' was flushed since WATCH", target.bucket);
-        return Err(Rejection::ConditionFailed(why));
+        let reason = format!("bucket '{}' was flushed since WATCH", target.bucket);
+        return Err(Rejection::ConditionFailed(reason));
     }
     if !target.policy.accepts_writes
         && (operations.is_empty() || !operations.iter().all(only_reads))
     {
         return Err(not_found(&cx.buckets.entry(&target.bucket)));
     }
-    if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
+    if let Some(kind) = operations.first().and_then(Operation::required_bucket_kind)
         && !target.policy.values.has_commands
     {
-        // The bucket may be new, and not be known here yet.
-        let why = format!("bucket not found: '{}' of kind {kind}", target.bucket);
-        return Err(Rejection::NotFound(MissingResource::Other(why)));
+        // The bucket may be new and not yet known to this node.
+        let reason = format!("bucket not found: '{}' of kind {kind}", target.bucket);
+        return Err(Rejection::NotFound(MissingResource::Other(reason)));
     }
     let action = match action {
         // In a linearizable bucket, the owner has turned the operation into a put or a delete.
@@ -317,8 +324,8 @@ fn action_of(
                 "ttl is only valid when writing a value".to_owned(),
             ));
         }
-        Action::Expire(lifetime) => {
-            let expiry = cx.new_expiry(target, Some(lifetime))?;
+        Action::Expire(spec) => {
+            let expiry = cx.new_expiry(target, Some(spec))?;
             To::Expire(expiry.unwrap_or_default())
         }
     };
@@ -326,8 +333,8 @@ fn action_of(
     Ok(action)
 }
 
-/// Verifies and decodes the context that a client sent for this key. An empty one says that the
-/// client has seen no value.
+/// Verifies and decodes the context that a client sent for this key. An empty context means that
+/// the client has seen no value.
 fn open_context(
     cx: &NodeContext,
     target: &KeyTarget,
@@ -339,21 +346,25 @@ fn open_context(
         Some(sealed) => sealed,
     };
     let secret = &cx.config.secret;
-    let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
-    let body = body.map_err(|e| Rejection::BadContext(e.to_string()))?;
+    let body = secret
+        .open(target.id.0, target.key.as_bytes(), sealed)
+        .map_err(|e| Rejection::BadContext(e.to_string()))?;
     let context = CausalContext::decode(body).map(Some);
     context.map_err(|e| Rejection::BadContext(format!("cannot decode the causal context: {e}")))
 }
 
-/// Rejects a write to several keys unless they are different and belong to one group.
+/// Rejects a multi-key write unless its keys are distinct and belong to the same group.
 pub(crate) fn check_group<'a>(
     mut targets: impl ExactSizeIterator<Item = &'a KeyTarget>,
 ) -> Result<(), Rejection> {
-    let Some(first) = targets.next().filter(|_| targets.len() > 0) else {
+    let Some(first) = targets.next() else {
         return Ok(());
     };
+    if targets.len() == 0 {
+        return Ok(());
+    }
     let grouping = &first.policy.grouping;
-    let own = grouping.group_of(&first.key);
+    let first_group = grouping.group_of(&first.key);
     let mut seen = BTreeSet::from([(&first.bucket, &first.key)]);
     for target in targets {
         if !seen.insert((&target.bucket, &target.key)) {
@@ -371,10 +382,14 @@ pub(crate) fn check_group<'a>(
                 )));
             }
         }
-        let what_decides = |target: &KeyTarget| {
+        let placement_properties = |target: &KeyTarget| {
             let policy = &target.policy;
             // The placement of a hash tag also depends on the bucket name.
-            let bucket = policy.grouping.placed_by(&target.bucket, "").0.to_owned();
+            let bucket = policy
+                .grouping
+                .partition_key(&target.bucket, "")
+                .0
+                .to_owned();
             let grouping = policy.grouping.clone();
             (
                 target.vnode.keyspace,
@@ -383,14 +398,14 @@ pub(crate) fn check_group<'a>(
                 policy.local_conditions,
             )
         };
-        if what_decides(target) != what_decides(first) {
+        if placement_properties(target) != placement_properties(first) {
             return Err(Rejection::InvalidArgument(format!(
                 "incompatible buckets in atomic batch: '{}' and '{}' must have the same group_by, \
                  consistency, n, regions and local_conditions",
                 first.bucket, target.bucket
             )));
         }
-        if grouping.group_of(&target.key) != own {
+        if grouping.group_of(&target.key) != first_group {
             let part = match grouping.separator() {
                 Some(separator) => format!("prefix before the first '{separator}'"),
                 None => "hash tag".to_owned(),

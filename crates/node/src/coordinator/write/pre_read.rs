@@ -40,7 +40,7 @@ pub(crate) struct PreReadState {
     reads_until: Time,
     /// The size of the values that the reads have found.
     found: BatchSize,
-    /// The first unprocessed key.
+    /// The index of the first key not yet considered for a read.
     next: usize,
     /// The in-flight reads, each with its key index.
     reads: SmallMap<RequestId, usize>,
@@ -54,26 +54,27 @@ impl PreReadState {
 
     /// Replaces a read that was restarted after a layout change.
     pub(crate) fn replace_read(&mut self, from: RequestId, to: RequestId) {
-        if let Some(at) = self.reads.remove(&from) {
-            self.reads.insert(to, at);
+        if let Some(index) = self.reads.remove(&from) {
+            self.reads.insert(to, index);
         }
     }
 
-    /// The next key to read. `None` if no key is left, or enough reads are in flight.
+    /// Returns the index of the next key to read, or `None` if none remains or the concurrency
+    /// limit is reached.
     fn next_read(&mut self) -> Option<usize> {
         if self.reads.len() >= READS_MAX {
             return None;
         }
         let keys = &self.write_plan.keys;
-        let next =
-            (self.next..keys.len()).find(|at| keys[*at].read_before_write != ReadBeforeWrite::Skip);
-        self.next = next.map_or(keys.len(), |at| at + 1);
+        let next = (self.next..keys.len())
+            .find(|index| keys[*index].read_before_write != ReadBeforeWrite::Skip);
+        self.next = next.map_or(keys.len(), |index| index + 1);
         next
     }
 }
 
 impl Coordinator {
-    /// Starts to read the keys of a write.
+    /// Starts the pre-reads of a write.
     pub(crate) fn begin_pre_read(
         &mut self,
         cx: &mut NodeContext,
@@ -90,10 +91,10 @@ impl Coordinator {
         if !write_plan.only_reads() {
             check_writable(cx, write_plan.target(), &write_plan.requirements()?)?;
         }
-        let left = request_cx.deadline.since(cx.now);
+        let remaining = request_cx.deadline.since(cx.now);
         let state = PreReadState {
             write_plan,
-            reads_until: cx.now.after((left / 2).min(OPTIONAL_READ_MAX)),
+            reads_until: cx.now.after((remaining / 2).min(OPTIONAL_READ_MAX)),
             found: BatchSize::default(),
             next: 0,
             reads: SmallMap::new(),
@@ -105,7 +106,7 @@ impl Coordinator {
 
     /// Handles a write that the local replica deferred because the keys at the indexes in `expired`
     /// have expired values. Reads these keys, then restarts the write.
-    pub(crate) fn read_expired(
+    pub(crate) fn pre_read_expired_keys(
         &mut self,
         cx: &mut NodeContext,
         id: RequestId,
@@ -115,26 +116,31 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (request_cx, RequestKind::Write(begun)) = (state.request_cx, state.kind) else {
+        let request_cx = state.request_cx;
+        let RequestKind::Write(deferred) = state.kind else {
             unreachable!("only a write is passed to the replica");
         };
-        let keys = begun.keys.into_iter().zip(write.keys);
-        let mut keys = Vec::from_iter(keys.map(|(key, plan)| KeyWritePlan {
-            target: key.target,
-            plan,
-            read_before_write: ReadBeforeWrite::Skip,
-            read_holders: Vec::new(),
-        }));
-        for at in expired {
-            keys[*at].read_before_write = ReadBeforeWrite::BestEffort;
-            keys[*at].plan.expiry_read = ExpiryReadState::Tried;
+        let mut keys: Vec<_> = deferred
+            .keys
+            .into_iter()
+            .zip(write.keys)
+            .map(|(key, plan)| KeyWritePlan {
+                target: key.target,
+                plan,
+                read_before_write: ReadBeforeWrite::Skip,
+                read_holders: Vec::new(),
+            })
+            .collect();
+        for index in expired {
+            keys[*index].read_before_write = ReadBeforeWrite::BestEffort;
+            keys[*index].plan.expiry_read = ExpiryReadState::Tried;
         }
         let write_plan = WritePlan {
             keys,
-            options: begun.requirements.options,
+            options: deferred.requirements.options,
             session: write.session,
-            operation: begun.operation,
-            bytes: begun.bytes,
+            operation: deferred.operation,
+            bytes: deferred.bytes,
         };
         if let Err(rejection) = self.begin_pre_read(cx, request_cx.clone(), write_plan) {
             self.send_response(cx, request_cx, Response::Rejected(rejection));
@@ -147,30 +153,29 @@ impl Coordinator {
             let Some(state) = self.pre_read_state_mut(id) else {
                 return;
             };
-            let Some(at) = state.next_read() else {
+            let Some(index) = state.next_read() else {
                 break;
             };
-            let (reads_until, write_plan) = (state.reads_until, &state.write_plan);
+            let reads_until = state.reads_until;
+            let write_plan = &state.write_plan;
             let KeyWritePlan {
                 target,
                 read_before_write,
                 ..
-            } = &write_plan.keys[at];
-            let (target, must_read) = (
-                target.clone(),
-                *read_before_write == ReadBeforeWrite::Required,
-            );
+            } = &write_plan.keys[index];
+            let target = target.clone();
+            let must_read = *read_before_write == ReadBeforeWrite::Required;
             if !must_read && reads_until <= cx.now {
                 continue;
             }
             let requirements =
                 QuorumRequirements::new(&target, &write_plan.options, write_plan.session.as_ref())
                     .read();
-            let is_one = write_plan.keys.len() == 1;
-            let plan = &write_plan.keys[at].plan;
+            let is_single_key = write_plan.keys.len() == 1;
+            let plan = &write_plan.keys[index].plan;
             let purpose = if plan.write.reads_only_for_bounds() {
                 ReadPurpose::Bounds(id)
-            } else if is_one && plan.needs_only_fresh_copy() {
+            } else if is_single_key && plan.needs_only_fresh_copy() {
                 // With several keys, the local replica could become incomplete during other reads.
                 ReadPurpose::FreshnessCheck(id)
             } else {
@@ -178,28 +183,32 @@ impl Coordinator {
             };
             let mut request_cx = self.requests[&id].request_cx.clone();
             request_cx.began = cx.now;
-            // The explanation of a write to several keys has no room for all of their reads.
-            request_cx.explain_log = request_cx.explain_log.filter(|_| is_one);
+            // The explanation of a multi-key write has no room for all its reads.
+            if !is_single_key {
+                request_cx.explain_log = None;
+            }
             if !must_read {
                 request_cx.deadline = reads_until;
             }
-            let begun = requirements
+            let started = requirements
                 .and_then(|requirements| self.read(cx, request_cx, target, requirements, purpose));
-            match begun {
+            match started {
                 Ok(read) => {
                     if let Some(state) = self.pre_read_state_mut(id) {
-                        state.reads.insert(read, at);
+                        state.reads.insert(read, index);
                     }
                 }
                 Err(_) if !must_read => {}
                 Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
             }
         }
-        let is_done = |state: &&PreReadState| state.reads.is_empty();
-        let Some(state) = self.pre_read_state(id).filter(is_done) else {
+        let Some(state) = self
+            .pre_read_state(id)
+            .filter(|state| state.reads.is_empty())
+        else {
             return;
         };
-        match self.response_without_write(cx, &state.write_plan) {
+        match self.response_if_no_op(cx, &state.write_plan) {
             Ok(None) => {}
             Ok(Some(response)) => return self.finish(cx, id, response),
             Err(rejection) => return self.finish(cx, id, Response::Rejected(rejection)),
@@ -207,8 +216,8 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (mut request_cx, RequestKind::PreRead(prepared)) = (state.request_cx, state.kind)
-        else {
+        let mut request_cx = state.request_cx;
+        let RequestKind::PreRead(prepared) = state.kind else {
             return;
         };
         request_cx.began = cx.now;
@@ -227,27 +236,27 @@ impl Coordinator {
     /// Handles a completed pre-read.
     pub(crate) fn on_key_read(&mut self, cx: &mut NodeContext, read: KeyRead) {
         let KeyRead {
-            of: id,
+            parent: id,
             read,
             found,
             log,
         } = read;
-        if let Some(state) = self.requests.get_mut(&id).filter(|_| log.is_some()) {
+        if log.is_some()
+            && let Some(state) = self.requests.get_mut(&id)
+        {
             state.request_cx.explain_log = log;
         }
         let Some(state) = self.pre_read_state_mut(id) else {
             return;
         };
-        let Some(at) = state.reads.remove(&read) else {
+        let Some(index) = state.reads.remove(&read) else {
             return;
         };
-        let (key, now_ms) = (
-            &mut state.write_plan.keys[at],
-            cx.replica.wall_clock().now_ms,
-        );
+        let key = &mut state.write_plan.keys[index];
+        let now_ms = cx.replica.wall_clock().now_ms;
         match found {
             Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
-                let rejection = cx.no_primary(&key.target);
+                let rejection = cx.no_primary_rejection(&key.target);
                 return self.finish(cx, id, Response::Rejected(rejection));
             }
             Ok(KeyReadResult {
@@ -276,38 +285,41 @@ impl Coordinator {
         self.read_keys(cx, id);
     }
 
-    /// The response to a write that its pre-reads show to be a no-op. `None` otherwise.
+    /// Returns the response if the pre-reads show that the write is a no-op, and `None` otherwise.
     ///
     /// # Errors
-    /// If a condition is false already. A write creates its bucket, and a rejected one must not.
-    fn response_without_write(
+    /// If a condition already fails. This is checked here because a write creates its bucket, which
+    /// a rejected write must not do.
+    fn response_if_no_op(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
     ) -> Result<Option<Response>, Rejection> {
         let now_ms = cx.replica.wall_clock().now_ms;
         let session = write_plan.session.as_deref();
-        let mut is_done = true;
+        let mut is_no_op = true;
         for KeyWritePlan { target, plan, .. } in &write_plan.keys {
             let Some(read) = &plan.read else {
-                is_done = false;
+                is_no_op = false;
                 continue;
             };
-            let held = plan.check_condition(&Record::new(), session, now_ms);
-            held.map_err(|rejection| match write_plan.keys.len() {
+            let checked = plan.check_condition(&Record::new(), session, now_ms);
+            checked.map_err(|rejection| match write_plan.keys.len() {
                 1 => rejection,
                 _ => rejection.of_key(&target.bucket, &target.key),
             })?;
-            is_done &= plan
+            is_no_op &= plan
                 .rules
-                .has_nothing_to_do(&plan.write, read, plan.replicas_agree, now_ms)
+                .is_noop_write(&plan.write, read, plan.replicas_agree, now_ms)
                 .map_err(corrupt)?;
         }
-        if !is_done {
+        if !is_no_op {
             return Ok(None);
         }
-        let responses = write_plan.keys.iter();
-        let responses = responses.map(|key| self.unwritten_response(cx, write_plan, key));
+        let responses = write_plan
+            .keys
+            .iter()
+            .map(|key| self.no_op_key_response(cx, write_plan, key));
         let response = Response::Keys(responses.collect::<Result<_, Rejection>>()?);
         let Some(session) = &write_plan.session else {
             return Ok(Some(response));
@@ -325,7 +337,7 @@ impl Coordinator {
     }
 
     /// The response to a write that is a no-op for this key.
-    fn unwritten_response(
+    fn no_op_key_response(
         &self,
         cx: &NodeContext,
         write_plan: &WritePlan,
@@ -344,10 +356,10 @@ impl Coordinator {
             return Ok(written);
         }
         let now_ms = cx.replica.wall_clock().now_ms;
-        let shown = self.show(cx, &key.target, &write_plan.options, read, now_ms)?;
-        Ok(match shown {
+        let response = self.visible_state(cx, &key.target, &write_plan.options, read, now_ms)?;
+        Ok(match response {
             KeyResponse::Found(_) if !write_plan.options.return_body => written,
-            shown => shown,
+            response => response,
         })
     }
 }

@@ -35,7 +35,7 @@ impl Coordinator {
         read_rule: ReadRule,
     ) -> Result<(), Rejection> {
         let has_reads = plan.schedule_reads(cx, read_rule);
-        request_cx.explain(|log| log.planned(&plan, has_reads));
+        request_cx.explain(|log| log.record_plan(&plan, has_reads));
         if has_reads {
             self.begin_pre_read(cx, request_cx, plan)
         } else {
@@ -51,7 +51,10 @@ impl Coordinator {
         plan: WritePlan,
     ) -> Result<(), Rejection> {
         let mut write = WriteState::new(&plan, plan.requirements()?);
-        let is_primary = write.primaries().iter().any(|it| it.node == cx.config.me);
+        let is_primary = write
+            .primaries()
+            .iter()
+            .any(|primary| primary.node == cx.config.me);
         write.is_local_read = is_primary && plan.only_reads();
         write.prefers_primaries = request_cx.ownership.is_some();
 
@@ -86,12 +89,12 @@ impl Coordinator {
             return;
         };
         report_local_write(cx, log_config, write, &results);
-        request_cx.explain(|log| log.applied_locally(cx, &write.target, &results[0]));
+        request_cx.explain(|log| log.record_local_write(cx, &write.target, &results[0]));
         write.mark_written(results, cx.replica.wall_clock().now_ms);
         write.mark_sent(cx.config.me);
         if !write.is_local_read {
             let unreachable = Self::fan_out(cx, id, request_cx, write);
-            request_cx.explain(|log| log.fanned_out(cx, write));
+            request_cx.explain(|log| log.record_fan_out(cx, write));
             for primary in unreachable {
                 self.request_hint(cx, id, primary);
             }
@@ -107,14 +110,18 @@ impl Coordinator {
         request_cx: &RequestContext,
         write: &mut WriteState,
     ) -> Vec<NodeId> {
-        let (me, vnode) = (cx.config.me, write.target.vnode);
+        let me = cx.config.me;
+        let vnode = write.target.vnode;
         let placement = write.target.policy.placement.clone();
         let primaries = placement.primaries(vnode.partition).iter();
         let is_lag_probe = cx.begin_lag_probe(id, vnode);
         write.relays = RelayAssignments::for_target(cx, &write.target);
 
         let mut unreachable = Vec::new();
-        for node in primaries.map(|it| it.node).filter(|node| *node != me) {
+        for node in primaries
+            .map(|primary| primary.node)
+            .filter(|node| *node != me)
+        {
             let route = write.add_recipient(node, is_lag_probe);
             if write.relays.relay_of(node).is_some() {
                 continue;

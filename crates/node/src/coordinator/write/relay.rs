@@ -1,22 +1,22 @@
 //! Cross-region write forwarding, as between Cassandra's data centres. Each write is sent to a
-//! region only once, and a replica there passes it on.
+//! region only once, and a replica there forwards it.
 //!
-//! The coordinator sends the write to one replica of the region, the *relay*, and names the other
-//! replicas there. The relay stores the write itself, and sends it to the others. All of them
-//! acknowledge it to the coordinator, not to the relay, so the coordinator counts acknowledgements
-//! as if it had sent every copy itself.
+//! The coordinator sends the write to one replica in the region, the *relay*, with a list of the
+//! region's other replicas. The relay stores the write and forwards it to them. All of them
+//! acknowledge directly to the coordinator, which counts the acknowledgements as if it had
+//! contacted each replica itself.
 //!
 //! The coordinator sends directly to a replica if the relay cannot reach it, or if the relay is
 //! lost or overdue and the replica has not acknowledged. Merges are idempotent, so duplicates are
 //! harmless. Bypassing an overdue relay draws on the hedge budget, to avoid doubling the traffic on
 //! a slow link.
 //!
-//! The coordinator stops watching the relay once it has responded. If the relay fails later,
-//! anti-entropy repairs the region, starting about a second after a node outside the region detects
-//! the failure.
+//! The coordinator stops monitoring the relay once the client has its response. If the relay fails
+//! later, anti-entropy repairs the region, starting about a second after a node outside the region
+//! detects the failure.
 //!
 //! *Invariant:* a replica treats a relayed write as if it came from the coordinator. It checks the
-//! layout version that the coordinator sent, and asks the coordinator for unknown buckets.
+//! layout version that the coordinator sent, and fetches unknown buckets from the coordinator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,31 +59,38 @@ impl RelayAssignments {
     }
 
     /// Chooses a relay in each remote region with several reachable replicas, preferring responsive
-    /// ones. `here` is this node's region.
+    /// ones. `local_region` is this node's region.
     ///
     /// Different coordinators choose different relays, which spreads the load. The same coordinator
     /// always chooses the same relay, so that its writes share packets.
     fn choose(
         replicas: &[ReplicaNode],
         me: NodeId,
-        here: u16,
+        local_region: u16,
         is_up: impl Fn(NodeId) -> bool,
         is_unresponsive: impl Fn(NodeId) -> bool,
     ) -> Self {
-        let before = replicas.iter().filter(|s| s.region == here && s.node < me);
+        let before = replicas
+            .iter()
+            .filter(|s| s.region == local_region && s.node < me);
         let rank = before.count();
         let mut regions: BTreeMap<u16, Vec<NodeId>> = BTreeMap::new();
-        for it in replicas {
-            if it.region != here && is_up(it.node) {
-                regions.entry(it.region).or_default().push(it.node);
+        for replica in replicas {
+            if replica.region != local_region && is_up(replica.node) {
+                regions
+                    .entry(replica.region)
+                    .or_default()
+                    .push(replica.node);
             }
         }
         let mut relays = RelayAssignments::default();
         for mut nodes in regions.into_values().filter(|nodes| nodes.len() > 1) {
             nodes.sort_unstable();
             let responsive = nodes.iter().copied().filter(|node| !is_unresponsive(*node));
-            let relay = responsive.cycle().nth(rank);
-            let relay = relay.unwrap_or(nodes[rank % nodes.len()]);
+            let relay = responsive
+                .cycle()
+                .nth(rank)
+                .unwrap_or(nodes[rank % nodes.len()]);
             for node in nodes.into_iter().filter(|node| *node != relay) {
                 relays.by_replica.insert(node, relay);
             }
@@ -97,15 +104,22 @@ impl RelayAssignments {
     }
 
     /// The replicas that receive the write through `relay`.
-    pub(super) fn behind(&self, relay: NodeId) -> impl Iterator<Item = NodeId> {
-        let relayed = self.by_replica.iter().filter(move |(_, by)| **by == relay);
+    pub(super) fn relayed_by(&self, relay: NodeId) -> impl Iterator<Item = NodeId> {
+        let relayed = self
+            .by_replica
+            .iter()
+            .filter(move |(_, assigned)| **assigned == relay);
         relayed.map(|(node, _)| *node)
     }
 
-    /// The relay of each replica that `select` accepts.
-    pub(super) fn serving(&self, select: impl Fn(NodeId) -> bool) -> impl Iterator<Item = NodeId> {
-        let all = self.by_replica.iter();
-        all.filter_map(move |(node, relay)| select(*node).then_some(*relay))
+    /// Returns the relays of the replicas that match `select`.
+    pub(super) fn relays_for(
+        &self,
+        select: impl Fn(NodeId) -> bool,
+    ) -> impl Iterator<Item = NodeId> {
+        self.by_replica
+            .iter()
+            .filter_map(move |(node, relay)| select(*node).then_some(*relay))
     }
 
     /// Stops relying on a relay for this replica. Returns whether it had one.
@@ -142,7 +156,7 @@ impl Coordinator {
     fn relay_timeout(&self, cx: &NodeContext, relay: NodeId) -> Duration {
         let link = cx.host_stats.links.get(&relay);
         let round_trip = link.map_or(Duration::ZERO, |link| link.round_trip);
-        cx.expected(relay, RpcKind::Write).max(2 * round_trip)
+        cx.overdue_after(relay, RpcKind::Write).max(2 * round_trip)
     }
 
     /// Bypasses overdue relays, if the budget allows.
@@ -150,9 +164,10 @@ impl Coordinator {
         let Some(write) = self.write_state(id) else {
             return;
         };
-        let overdue = write.awaited_relays().into_iter();
-        let nodes: Vec<NodeId> = overdue
-            .flat_map(|relay| write.relays.behind(relay))
+        let nodes: Vec<NodeId> = write
+            .awaited_relays()
+            .into_iter()
+            .flat_map(|relay| write.relays.relayed_by(relay))
             .collect();
         if nodes.is_empty() {
             return;
@@ -175,7 +190,7 @@ impl Coordinator {
             let Some(write) = self.write_state_mut(id) else {
                 return;
             };
-            if write.leave_relay(node) {
+            if write.detach_from_relay(node) {
                 cx.emit(Event::RelayFailed);
                 self.send_write_to(cx, id, node);
             }
@@ -191,12 +206,15 @@ mod tests {
     use super::*;
 
     fn replicas(regions: &[u16]) -> Vec<ReplicaNode> {
-        let replica = |(at, region): (usize, &u16)| ReplicaNode {
-            node: NodeId(at as u64),
-            region: *region,
-            is_dead: false,
-        };
-        regions.iter().enumerate().map(replica).collect()
+        regions
+            .iter()
+            .enumerate()
+            .map(|(index, region)| ReplicaNode {
+                node: NodeId(index as u64),
+                region: *region,
+                is_dead: false,
+            })
+            .collect()
     }
 
     #[test]
@@ -208,11 +226,11 @@ mod tests {
             let mut seen = BTreeSet::new();
             for me in (0..3).map(NodeId) {
                 let relays = RelayAssignments::choose(&replicas, me, 0, |_| true, |_| false);
-                let chosen = BTreeSet::from_iter(relays.serving(|_| true));
+                let chosen: BTreeSet<_> = relays.relays_for(|_| true).collect();
                 assert_eq!(chosen.len(), 2);
                 for relay in chosen {
                     assert_eq!(relay.0 % 3, me.0);
-                    let mut region: Vec<u64> = relays.behind(relay).map(|n| n.0).collect();
+                    let mut region: Vec<u64> = relays.relayed_by(relay).map(|n| n.0).collect();
                     region.push(relay.0);
                     region.sort_unstable();
                     assert!([[3, 4, 5], [6, 7, 8]].iter().any(|r| region == r));
@@ -235,7 +253,7 @@ mod tests {
         // If all are unresponsive, one of them is chosen anyway.
         let relays = RelayAssignments::choose(&replicas, me, 0, |n| n.0 != 1, |_| true);
         assert_eq!(relays.by_replica.len(), 1);
-        // A single replica gets its copy from the coordinator.
+        // A region's only reachable replica receives the write directly from the coordinator.
         let relays = RelayAssignments::choose(&replicas, me, 0, |n| n.0 > 2, |_| false);
         assert!(relays.by_replica.is_empty());
     }

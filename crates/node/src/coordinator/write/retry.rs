@@ -42,7 +42,8 @@ impl Coordinator {
             {
                 return self.resend_write_later(cx, id, from);
             }
-            // A replica that is being rebuilt checks old id chunks before it accepts them.
+            // A replica that is being rebuilt verifies old chunks of operation ids before it
+            // accepts them.
             Rejection::Recovering(_) if is_primary && write.has_resent_chunks(from) => {
                 return self.resend_write_later(cx, id, from);
             }
@@ -68,7 +69,7 @@ impl Coordinator {
         let Some(write) = self.write_state(id) else {
             return;
         };
-        let relayed = write.relays.behind(node).collect();
+        let relayed = write.relays.relayed_by(node).collect();
         if !write.has_acknowledged(node) {
             self.mark_write_failed(id, node);
             self.request_hint(cx, id, node);
@@ -82,7 +83,8 @@ impl Coordinator {
         self.send_missing_items(cx, id, node, &DotSet::new());
     }
 
-    /// Like [`Coordinator::send_write_to`], without the trimmed items that are `present` there.
+    /// Like [`Coordinator::send_write_to`], but omits the trimmed items already `present` on
+    /// `node`.
     pub(super) fn send_missing_items(
         &mut self,
         cx: &mut NodeContext,
@@ -100,7 +102,7 @@ impl Coordinator {
         write.mark_sent(node);
         let merge = write.to_untrimmed_merge(Route::default(), present);
         let mut changes = merge.changes.iter();
-        if changes.any(|change| cx.is_gone_here(merge.vnode, change)) {
+        if changes.any(|change| cx.has_purged_or_lost(merge.vnode, change)) {
             // The value was deleted meanwhile. A retry or a hint would resurrect it.
             self.mark_write_failed(id, node);
         } else if is_exhausted || !cx.is_up(node) {

@@ -12,17 +12,19 @@ use std::time::Duration;
 use quorate_protocol::{Rejection, RequestId};
 use quorate_ring::NodeId;
 
-use crate::cluster::fallbacks::choose;
+use crate::cluster::fallbacks::choose_fallback;
 use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::coordinator::write::state::WriteState;
 use crate::coordinator::{Coordinator, RequestContext, Timer};
 use crate::time::Time;
 
-/// How long a write waits for a slow primary at most, although a fallback could take its place.
+/// The longest that an exclusive write waits for a slow primary before a fallback counts in its
+/// place. Also bounds how long hints are withheld.
 pub(crate) const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A hint with more sealed id chunks than this, about 4 KiB, is sent only if the quorum needs it.
+/// A hint with more sealed chunks of operation ids than this (about 4 KiB) is sent only if the
+/// quorum needs it.
 const HINT_CHUNKS_MAX: usize = 4;
 
 /// When a write that is still pending sends its withheld hints.
@@ -36,8 +38,7 @@ pub(super) fn needs_hint(rejection: &Rejection) -> bool {
     matches!(
         rejection,
         Rejection::DiskFailed(_)
-            // The replica does not know the generation of the bucket yet, and could not park the
-            // request.
+            // The replica does not know the bucket generation yet, and could not park the request.
             | Rejection::Unavailable { .. }
             | Rejection::DiskFull { .. }
             | Rejection::HintsFull { .. }
@@ -65,11 +66,15 @@ pub(super) fn next_fallback(
     if !write.requirements.sloppy || write.has_fallback_for(primary) {
         return None;
     }
-    let primary = *write.primaries().iter().find(|it| it.node == primary)?;
+    let primary = *write
+        .primaries()
+        .iter()
+        .find(|replica| replica.node == primary)?;
     let target = &write.target;
     let fallbacks = target.policy.placement.fallbacks(target.vnode.partition);
-    let is_usable = |node: NodeId| cx.is_up(node) && write.may_be_fallback(node);
-    let fallback = choose(fallbacks, primary, is_usable)?;
+    let fallback = choose_fallback(fallbacks, primary, |node| {
+        cx.is_up(node) && write.may_be_fallback(node)
+    })?;
     Some(HintPlacement { fallback, primary })
 }
 
@@ -91,9 +96,9 @@ impl Coordinator {
         let current = cx.buckets.placement(write.target.vnode.keyspace);
         let may_store = current.is_none_or(|placement| placement.may_store());
         let primaries = write.primaries().iter().copied();
-        let unreachable = primaries.filter(|it| may_store && !cx.is_up(it.node));
-        let hint_for = unreachable.clone().map(|it| it.node).collect();
-        let replaced = unreachable.min_by_key(|it| it.region != me.region);
+        let unreachable = primaries.filter(|replica| may_store && !cx.is_up(replica.node));
+        let hint_for = unreachable.clone().map(|replica| replica.node).collect();
+        let replaced = unreachable.min_by_key(|replica| replica.region != me.region);
         write.stores_copy = replaced.is_some();
         if let Some(primary) = replaced {
             write.fallbacks.add(me, primary);
@@ -117,8 +122,9 @@ impl Coordinator {
         self.update_acks(id, |write| write.mark_failed(node));
     }
 
-    /// Returns whether a hint is withheld. The hint for an increment of a busy counter has all its
-    /// recent ids, and a fallback cannot store that many bytes at the same rate (decision 65).
+    /// Withholds a large hint until the quorum needs it, and returns whether it did. The hint for
+    /// an increment of a busy counter contains all its recent operation ids, and a fallback cannot
+    /// store that many bytes at the write rate (decision 65).
     pub(super) fn withhold_hint(
         &mut self,
         cx: &NodeContext,
@@ -132,12 +138,12 @@ impl Coordinator {
             return false;
         }
         let due_at = withheld_hints_due_at(request_cx);
-        let copies = write
+        let live_primaries = write
             .primaries()
             .iter()
             .filter(|primary| !write.has_failed(primary.node))
             .count();
-        if copies < 2 || cx.now >= due_at {
+        if live_primaries < 2 || cx.now >= due_at {
             return false;
         }
         write.withheld_hints.insert(failed);

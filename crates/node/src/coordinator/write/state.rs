@@ -25,17 +25,17 @@ use crate::time::Time;
 /// A node's acknowledgement state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AckState {
-    /// It has the write, but may not have synced it.
+    /// The node has stored the write, but may not have synced it.
     Written,
     Synced,
-    /// It rejected the write or was lost, so it will not acknowledge.
+    /// The node rejected the write or disconnected, so it will not acknowledge.
     Failed,
 }
 
 /// The sans-I/O quorum tally of one write.
 #[derive(Debug)]
 pub(crate) struct WriteState {
-    /// Its first key. All keys have the same replicas.
+    /// The target of the first key. All keys have the same replicas.
     pub(crate) target: KeyTarget,
     pub(crate) requirements: WriteRequirements,
     pub(crate) keys: Vec<KeyState>,
@@ -45,8 +45,8 @@ pub(crate) struct WriteState {
     pub(crate) operation: &'static str,
     /// Whether the write has a condition.
     pub(crate) is_conditional: bool,
-    /// Whether fallbacks count only if the primaries cannot meet the quorum. This is so for an
-    /// exclusive write, until it has waited too long.
+    /// Whether fallbacks count only if the primaries cannot meet the quorum. Set for an exclusive
+    /// write, and cleared if the primaries are too slow.
     pub(crate) prefers_primaries: bool,
     /// How many bytes of memory the request holds.
     pub(crate) bytes: usize,
@@ -56,23 +56,24 @@ pub(crate) struct WriteState {
     pub(crate) withheld_hints: BTreeSet<NodeId>,
     /// Whether this node itself stores the write, as a replica or as a fallback.
     pub(crate) stores_copy: bool,
-    /// Whether the write only reads, and this node is a replica. It is then sent to no other node.
-    /// Clients use such a write to see several keys at one moment, or to check their conditions.
+    /// Whether the write contains only reads and this node is a replica, so that nothing is
+    /// replicated. Clients use such writes to read several keys atomically, or to check conditions
+    /// on them.
     pub(crate) is_local_read: bool,
     /// The fencing token, if the bucket is linearizable.
     pub(crate) fencing_token: Option<u64>,
     /// The result for the client, if this write stores a lock.
     pub(crate) lock_outcome: Option<Box<LockOutcome>>,
-    /// Why nodes have rejected the write, if any has.
+    /// The cause of the replicas' rejections, if any.
     pub(crate) rejected_for: Option<QuorumFailureCause>,
     /// The acknowledgement state of each node that has reported.
     acks: SmallMap<NodeId, AckState>,
     /// The number of attempts per contacted replica.
     contacted: SmallMap<NodeId, u32>,
-    /// The nodes of `contacted` that rejected because they know other layouts, or are being
-    /// bootstrapped for one. They may still accept the write.
+    /// The contacted nodes that rejected the write because of a layout mismatch, or because they
+    /// are bootstrapping for a new layout. They may still accept a retry.
     wrong_layout: BTreeSet<NodeId>,
-    /// The nodes of `contacted` that send no acknowledgement, because no quorum counts them.
+    /// The contacted nodes that send no acknowledgement, because they count towards no quorum.
     quiet: BTreeSet<NodeId>,
     pub(crate) relays: RelayAssignments,
     /// When to retry the replicas that rejected the write temporarily.
@@ -96,16 +97,16 @@ pub(crate) struct KeyState {
     pub(crate) applied: Option<AppliedChange>,
 }
 
-/// The change of one key.
+/// The change that the local replica applied to one key.
 #[derive(Debug)]
 pub(crate) struct AppliedChange {
     /// The encoded change, for nodes that are contacted later.
     pub(crate) delta: Bytes,
     /// The items that were trimmed from `delta`.
     omission: Omission,
-    /// The context that names exactly the values that a put has stored (rule R8).
+    /// The context that covers exactly the values stored by a put (rule R8).
     pub(crate) stored: CausalContext,
-    /// The record afterwards, if the response depends on it.
+    /// The record after the write, if the response depends on it.
     pub(crate) record: Option<Record>,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.
     pub(crate) replies: Bytes,
@@ -125,7 +126,7 @@ impl KeyState {
 }
 
 impl WriteState {
-    /// The state of a new write.
+    /// Creates the state of a write that has not been applied yet.
     pub(crate) fn new(write_plan: &WritePlan, requirements: WriteRequirements) -> Self {
         WriteState {
             target: write_plan.target().clone(),
@@ -170,13 +171,14 @@ impl WriteState {
         self.quiet.remove(&node);
     }
 
-    /// Adds a primary to the fan-out, and returns how its copy is delivered. A copy that counts for
-    /// no quorum is asynchronous, and is acknowledged only if the write is a lag probe.
+    /// Adds a primary to the fan-out, and returns its delivery options. A replica that counts
+    /// towards no quorum receives the write asynchronously, and acknowledges it only if it is a lag
+    /// probe.
     pub(crate) fn add_recipient(&mut self, node: NodeId, is_lag_probe: bool) -> Route {
-        let forward_to = Vec::from_iter(self.relays.behind(node));
+        let forward_to: Vec<_> = self.relays.relayed_by(node).collect();
         // The replicas behind a relay acknowledge only if the relay does.
-        let counts = |node: &NodeId| self.requirements.needs_ack_from(*node);
-        let is_awaited = counts(&node) || forward_to.iter().any(counts);
+        let needs_ack = |node: &NodeId| self.requirements.needs_ack_from(*node);
+        let is_awaited = needs_ack(&node) || forward_to.iter().any(needs_ack);
         self.mark_sent(node);
         if !is_awaited {
             self.quiet.insert(node);
@@ -197,20 +199,24 @@ impl WriteState {
             .collect()
     }
 
-    /// The relays that have not replied, and behind which a required acknowledgement is pending.
+    /// Returns the relays that have not replied, and that serve a replica whose acknowledgement is
+    /// required and still pending.
     pub(crate) fn awaited_relays(&self) -> BTreeSet<NodeId> {
         let is_pending = |node: &NodeId| !self.acks.contains_key(node);
         let is_awaited = |node| is_pending(&node) && self.requirements.needs_ack_from(node);
-        self.relays.serving(is_awaited).filter(is_pending).collect()
+        self.relays
+            .relays_for(is_awaited)
+            .filter(is_pending)
+            .collect()
     }
 
     /// Detaches a replica from its relay. Returns whether it may still be missing the write.
-    pub(crate) fn leave_relay(&mut self, node: NodeId) -> bool {
+    pub(crate) fn detach_from_relay(&mut self, node: NodeId) -> bool {
         self.relays.remove(node) && !self.acks.contains_key(&node)
     }
 
     /// Whether a replica was contacted and needs no retry. It needs one after a layout mismatch, or
-    /// if its copy was asynchronous and an acknowledgement is now required.
+    /// if it was contacted asynchronously and its acknowledgement is now required.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
         let is_silent = self.quiet.contains(&node) && self.requirements.needs_ack_from(node);
         self.contacted.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
@@ -229,24 +235,24 @@ impl WriteState {
     }
 
     /// Whether a replica has exhausted its attempts.
-    pub(crate) fn has_exhausted_attempts(&self, node: NodeId, most: u32) -> bool {
+    pub(crate) fn has_exhausted_attempts(&self, node: NodeId, attempts_max: u32) -> bool {
         self.contacted
             .get(&node)
-            .is_some_and(|times| *times >= most)
+            .is_some_and(|attempts| *attempts >= attempts_max)
     }
 
-    /// Updates the state after a layout change. `replicas` are the replicas now.
+    /// Updates the state after a layout change, given the current `replicas`.
     ///
     /// A fallback that has become a replica must receive the write again, because a hint is not
     /// part of its own data. Its acknowledgements no longer count, because those for the hint and
     /// for the write are indistinguishable.
     ///
-    /// The same holds for a node that stopped being a replica and is one again. It has deleted the
-    /// write in the meantime.
+    /// The same applies to a node that stopped being a replica and became one again, because it has
+    /// deleted the write in the meantime.
     pub(crate) fn promote(&mut self, replicas: &[NodeId]) {
         let contacted = self.contacted.keys().filter(|n| !replicas.contains(n));
-        let left = contacted.filter(|n| !self.fallbacks.has(**n));
-        self.left.extend(left);
+        let former_replicas = contacted.filter(|n| !self.fallbacks.has(**n));
+        self.left.extend(former_replicas);
         for node in replicas {
             if self.fallbacks.remove(*node) | self.left.remove(node) {
                 self.promoted.insert(*node);
@@ -268,12 +274,12 @@ impl WriteState {
     pub(crate) fn mark_written(&mut self, written: Vec<WriteResult>, now_ms: u64) {
         self.written_ms = now_ms;
         for (key, written) in self.keys.iter_mut().zip(written) {
-            let shows_record = (self.requirements.return_body || key.is_expire) && written.may_show;
+            let needs_record = (self.requirements.return_body || key.is_expire) && written.may_show;
             key.applied = Some(AppliedChange {
                 delta: written.delta,
                 omission: written.omission,
                 stored: written.stored,
-                record: shows_record.then(|| Arc::unwrap_or_clone(written.record)),
+                record: needs_record.then(|| Arc::unwrap_or_clone(written.record)),
                 replies: written.replies,
             });
         }
@@ -297,7 +303,11 @@ impl WriteState {
 
     /// Whether a retry has sent trimmed items to this replica.
     pub(crate) fn has_resent_chunks(&self, node: NodeId) -> bool {
-        self.omitted_items() > 0 && self.contacted.get(&node).is_some_and(|times| *times > 1)
+        self.omitted_items() > 0
+            && self
+                .contacted
+                .get(&node)
+                .is_some_and(|attempts| *attempts > 1)
     }
 
     /// The message that replicates the trimmed deltas of all keys.
@@ -354,8 +364,8 @@ impl WriteState {
         }
     }
 
-    /// Records that a node rejected, or was lost before it responded. An earlier acknowledgement
-    /// still counts.
+    /// Records that a node rejected the write or disconnected. An earlier acknowledgement still
+    /// counts.
     pub(crate) fn mark_failed(&mut self, node: NodeId) {
         self.acks.entry(node).or_insert(AckState::Failed);
     }
@@ -363,7 +373,7 @@ impl WriteState {
     /// Marks the dead replicas as failed, because they are not contacted.
     pub(crate) fn mark_dead_as_failed(&mut self) {
         let placement = &self.target.policy.placement;
-        for node in placement.dead(self.target.vnode.partition) {
+        for node in placement.dead_replicas(self.target.vnode.partition) {
             self.acks.entry(node).or_insert(AckState::Failed);
         }
     }
@@ -373,21 +383,21 @@ impl WriteState {
         if self.is_local_read && self.has_acknowledged(me) {
             return QuorumState::Reached;
         }
-        let has = |n: NodeId| self.has_acknowledged(n);
-        let failed = |n: NodeId| self.has_failed(n);
+        let has_acked = |n: NodeId| self.has_acknowledged(n);
+        let has_failed = |n: NodeId| self.has_failed(n);
         let w = self
             .fallbacks
-            .quorum_state(&self.requirements.w, has, failed);
-        // The replica that takes ownership next reads from primaries, so fallbacks count for an
-        // exclusive write only if the primaries cannot meet its quorum.
+            .quorum_state(&self.requirements.w, has_acked, has_failed);
+        // The next owner will read from primaries, so fallbacks count for an exclusive write only
+        // if the primaries cannot meet its quorum.
         let awaits_primaries = self.prefers_primaries
-            && self.requirements.w.quorum_state(has, failed) == QuorumState::Pending;
+            && self.requirements.w.quorum_state(has_acked, has_failed) == QuorumState::Pending;
         let w = if awaits_primaries {
             QuorumState::Pending
         } else {
             w
         };
-        let pw = self.requirements.pw.quorum_state(has, failed);
+        let pw = self.requirements.pw.quorum_state(has_acked, has_failed);
         // A replica that acknowledged without a sync will not report the sync later.
         let dw = self.fallbacks.quorum_state(
             &self.requirements.dw,
@@ -405,13 +415,15 @@ impl WriteState {
         self.prefers_primaries && self.fallbacks.nodes().next().is_some()
     }
 
-    /// Whether the response includes the stored values. It cannot if the local copy has failed.
+    /// Whether the response includes the stored values, which is impossible if the local write has
+    /// failed.
     pub(crate) fn returns_values(&self, me: NodeId) -> bool {
         self.requirements.return_body && !self.has_failed(me)
     }
 
-    /// Whether the response must wait for the local replica. A response with values waits for its
-    /// acknowledgement, or this node could lose a value that the client has seen.
+    /// Whether the response must wait for the local replica. A response with values requires the
+    /// local acknowledgement, because this node could otherwise lose a value that the client has
+    /// seen.
     pub(crate) fn awaits_local_copy(&self, me: NodeId) -> bool {
         !self.is_written()
             || (self.returns_values(me) && self.stores_copy && !self.has_acknowledged(me))
@@ -427,22 +439,27 @@ impl WriteState {
         })
     }
 
-    /// The write's shortfall against `w`, `pw` or `dw`.
+    /// Describes how far the write falls short of `w`, `pw` or `dw`.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
-        let has = |n| self.has_acknowledged(n);
-        let stored = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
-        let is_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
-        let synced = |n, regional| is_synced(n) || self.fallbacks.of(n, regional).any(is_synced);
-        let requirements = &self.requirements;
-        let shortfall = requirements.w.shortfall(stored);
-        let shortfall = shortfall.or_else(|| requirements.pw.shortfall(|n, _| has(n)));
-        shortfall.or_else(|| requirements.dw.shortfall(synced))
+        let has_acked = |n| self.has_acknowledged(n);
+        let has_synced = |n: NodeId| self.acks.get(&n) == Some(&AckState::Synced);
+        let WriteRequirements { w, pw, dw, .. } = &self.requirements;
+        w.shortfall(|n, regional| {
+            has_acked(n) || self.fallbacks.replacing(n, regional).any(has_acked)
+        })
+        .or_else(|| pw.shortfall(|n, _| has_acked(n)))
+        .or_else(|| {
+            dw.shortfall(|n, regional| {
+                has_synced(n) || self.fallbacks.replacing(n, regional).any(has_synced)
+            })
+        })
     }
 
     /// Whether a fallback for this primary has the write, or may still acknowledge it.
     pub(crate) fn has_fallback_for(&self, primary: NodeId) -> bool {
-        let mut all = self.fallbacks.of(primary, false);
-        all.any(|n| !self.has_failed(n))
+        self.fallbacks
+            .replacing(primary, false)
+            .any(|n| !self.has_failed(n))
     }
 
     /// The number of fallbacks with an outstanding hint acknowledgement.
@@ -462,8 +479,8 @@ impl WriteState {
         self.acks.get(&node) == Some(&AckState::Failed)
     }
 
-    /// The response if the bucket was dropped during the write. The outcome is unknown, because the
-    /// nodes that stored the write delete it with the rest of the bucket.
+    /// Builds the response for a bucket that was dropped during the write. The outcome is unknown,
+    /// because the nodes that stored the write delete it with the rest of the bucket.
     pub(crate) fn dropped_bucket_response(&self) -> Response {
         Response::QuorumTimeout(QuorumTimeout {
             needed: self.requirements.w.needed(),
@@ -475,18 +492,21 @@ impl WriteState {
         })
     }
 
-    /// The response if too few nodes have acknowledged the write. The outcome is unknown, because
-    /// some nodes may have stored it. The numbers in the response are for `w`. If `w` was met, they
-    /// are for `pw` or `dw`, whichever was not.
+    /// Builds the response for an unmet quorum. The outcome is unknown, because some nodes may have
+    /// stored the write. The reported counts refer to `w`, or if that was met, to `pw` or `dw`.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
-        let acks = self.acks.iter();
-        let acks = acks.filter(|(_, ack)| **ack != AckState::Failed);
+        let acks = self
+            .acks
+            .iter()
+            .filter(|(_, ack)| **ack != AckState::Failed);
         let stored = acks.clone().count() as u32;
-        let primaries = acks.clone().filter(|(n, _)| !self.fallbacks.has(**n));
-        let primaries = primaries.count() as u32;
-        let synced = acks.filter(|(_, ack)| **ack == AckState::Synced);
-        let synced = synced.count() as u32;
-        let (w, pw) = (self.requirements.w.needed(), self.requirements.pw.needed());
+        let primaries = acks
+            .clone()
+            .filter(|(n, _)| !self.fallbacks.has(**n))
+            .count() as u32;
+        let synced = acks.filter(|(_, ack)| **ack == AckState::Synced).count() as u32;
+        let w = self.requirements.w.needed();
+        let pw = self.requirements.pw.needed();
         let (needed, responded) = if stored >= w && primaries < pw {
             (pw, primaries)
         } else if stored >= w && self.requirements.durable {

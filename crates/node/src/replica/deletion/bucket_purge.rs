@@ -1,10 +1,10 @@
-//! Deletes the records and hints of dropped buckets, in time slices. It continues after a restart.
+//! Deletes the records and hints of dropped buckets, in time slices.
 //!
-//! Clients can no longer see this data. So it only takes up space, and nothing is urgent. The row
-//! that requests the purge stays until everything is deleted.
+//! Clients can no longer see this data, so the purge only reclaims space and is not urgent. Its
+//! marker row is kept until everything is deleted, so that it resumes after a restart.
 //!
-//! A small bucket is deleted key by key. The records of a large one are deleted by ranges. Its
-//! leaves and its rows in the expiry index are not contiguous, so scans find them afterwards.
+//! A small bucket is deleted key by key, and a large one with range deletes. A bucket's Merkle
+//! leaves and expiry index rows are not contiguous, so scans find them after a range delete.
 
 use std::ops::{ControlFlow, Range};
 
@@ -24,26 +24,26 @@ use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, expiry_index, meta, skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost};
 
-/// A scan passes about this many leaves in the time that the point deletes of one key take.
+/// Scanning this many leaves takes about as long as the point deletes for one key.
 const LEAVES_PER_KEY: usize = 64;
 
-/// Deletes all generations of one bucket before a certain one.
+/// Deletes all generations of a bucket that precede a given generation.
 #[derive(Debug)]
 pub(crate) struct BucketPurgeJob {
     dropped: Range<BucketId>,
-    /// Whether an earlier process has begun the purge. It may have deleted ranges in any partition.
+    /// Whether the purge began before a restart. Any partition may then have had range deletes.
     is_resumed: bool,
-    /// The partitions with records left, the next one last.
+    /// The partitions that still have records, in reverse order.
     partitions: Vec<Partition>,
-    /// The records that are left in that partition.
+    /// The progress of the record deletion in the current partition.
     records: RecordDeletion,
-    /// Whether a range was deleted in that partition.
+    /// Whether a range delete was issued in the current partition.
     has_deleted_range: bool,
-    /// The scans that follow the records, the next one last.
+    /// The index scans to run after the records are deleted, in reverse order.
     indexes: Vec<IndexDeletion>,
-    /// Where to continue with the hints, which come last.
+    /// The resume position of the hint scan, which runs last.
     from_hint: Vec<u8>,
-    /// The corruption that has ended a scan of leaves.
+    /// The corruption error that aborted a leaf scan.
     corruption: Option<StorageError>,
 }
 
@@ -77,7 +77,7 @@ impl BucketPurgeJob {
         self.partitions.len() + leaves.count()
     }
 
-    /// The rows that the next slice reads, with [`Replica::delete_index_rows`] and
+    /// The rows that the next slice reads, including in [`Replica::delete_index_rows`] and
     /// [`Replica::delete_leaves`].
     pub(crate) fn prefetch_targets<W>(
         &self,
@@ -106,7 +106,8 @@ impl BucketPurgeJob {
     /// Deletes the next rows, and commits the deletes.
     ///
     /// # Errors
-    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    /// Fails without changing anything on a transient read error, or on corrupt data that cannot be
+    /// skipped.
     pub(crate) fn slice<W>(
         &mut self,
         replica: &mut Replica<W>,
@@ -121,7 +122,7 @@ impl BucketPurgeJob {
         } else if !self.indexes.is_empty() {
             self.scan_index(replica, limits, &mut batch)?;
         } else if !self.find_hints(replica.storage(), limits.slice_units, &mut hints)? {
-            // After corruption, the row of the purge stays for the next start.
+            // After corruption, keep the purge marker so that the next start retries.
             self.corruption.take().map_or(Ok(()), Err)?;
             replica
                 .non_expiring
@@ -155,10 +156,11 @@ impl BucketPurgeJob {
         });
         let hashes = vnodes.clone().filter_map(|id| replica.hashes(id));
         let leaves: usize = hashes.map(|hashes| hashes.tree.count() as usize).sum();
-        // The size of the bucket is unknown. So point deletes continue until they have cost as much
-        // as the scan of the leaves will (the ski rental problem).
+        // The bucket's size is unknown, so use point deletes until they have cost as much as the
+        // leaf scan would (the ski rental problem).
         let points_max = limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY);
-        let (storage, units) = (replica.storage(), limits.slice_units);
+        let storage = replica.storage();
+        let units = limits.slice_units;
         let deleted = self
             .records
             .slice(storage, units, points_max, |_| true, batch)?;
@@ -196,26 +198,28 @@ impl BucketPurgeJob {
     ) -> Result<(), StorageError> {
         let index = self.indexes.last_mut().expect("the caller has checked it");
         let has_leaves = index.has_leaves();
-        let bucket_of = |row: &[u8]| {
-            if has_leaves {
+        let is_dropped = |row: &[u8], _: &[u8]| {
+            let bucket = if has_leaves {
                 Leaf::parse(row).map(|leaf| leaf.at.bucket)
             } else {
                 expiry_index::bucket_of(row)
-            }
+            };
+            bucket.is_some_and(|id| self.dropped.contains(&id))
         };
-        let is_dropped =
-            |row: &[u8], _: &[u8]| bucket_of(row).is_some_and(|id| self.dropped.contains(&id));
         match index.slice(replica.storage(), limits, is_dropped, batch) {
             Ok(rows) => {
-                for (row, value) in rows.iter().filter(|_| has_leaves) {
-                    if let Some(leaf) = Leaf::parse(row) {
-                        replica.note_deleted_leaf(leaf, leaves::digest_in(value));
+                if has_leaves {
+                    for (row, value) in &rows {
+                        if let Some(leaf) = Leaf::parse(row) {
+                            replica.note_deleted_leaf(leaf, leaves::digest_in(value));
+                        }
                     }
                 }
                 self.indexes.pop_if(|index| index.is_done());
             }
             Err(error) if error.is_transient() => return Err(error),
-            // The other scans continue. The sweep deletes the rest of the expiry index in time.
+            // Continue with the other scans. The sweep eventually deletes the remaining expiry
+            // index rows.
             Err(error) => {
                 if has_leaves {
                     self.corruption = Some(error);
@@ -226,15 +230,16 @@ impl BucketPurgeJob {
         Ok(())
     }
 
-    /// Finds the next hints to delete. Returns whether there may be more. Hints are sorted by their
-    /// target, so this reads all of them.
+    /// Finds the next hints to delete, and returns whether there may be more. Hints are sorted by
+    /// target node, so all of them must be scanned.
     fn find_hints(
         &mut self,
         storage: &dyn Storage,
         units: usize,
         found: &mut Vec<(Bytes, usize)>,
     ) -> Result<bool, StorageError> {
-        let (mut units, mut next) = (units.saturating_sub(SEEK_UNITS), None);
+        let mut units = units.saturating_sub(SEEK_UNITS);
+        let mut next = None;
         let visited = hints::visit_all(storage, &self.from_hint, |row, record| {
             if HintKey::parse(row).is_some_and(|key| self.dropped.contains(&key.bucket)) {
                 found.push((Bytes::copy_from_slice(row), record.len()));
@@ -257,7 +262,7 @@ impl BucketPurgeJob {
 }
 
 impl<W> Replica<W> {
-    /// Deletes the rows of a purged record in the tombstone indexes of these keyspaces.
+    /// Deletes a purged record's tombstone index rows in the given keyspaces.
     fn delete_index_rows(
         &self,
         partition: Partition,
@@ -270,8 +275,8 @@ impl<W> Replica<W> {
             keyspace,
         }) {
             if self.vnodes_with_tombstones.contains(&vnode) {
-                let at = KeyRef::new(vnode, deleted.bucket, &deleted.key);
-                tombstone_index::delete_dropped(self.storage(), at, batch);
+                let key_ref = KeyRef::new(vnode, deleted.bucket, &deleted.key);
+                tombstone_index::delete_dropped(self.storage(), key_ref, batch);
             }
         }
     }
@@ -281,8 +286,7 @@ impl<W> Replica<W> {
             && self.hashes(id).is_none_or(|hashes| !hashes.tree.is_empty())
     }
 
-    /// Deletes the leaf of a purged record. `sets` are the keyspaces to which it may have
-    /// belonged.
+    /// Deletes the leaf of a purged record, which may have belonged to any of `keyspaces`.
     fn delete_leaves(
         &mut self,
         partition: Partition,
@@ -290,11 +294,13 @@ impl<W> Replica<W> {
         deleted: &DeletedRecord,
         batch: &mut Batch,
     ) {
-        // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if the
-        // record may have belonged to another keyspace.
-        let record = Record::decode(&deleted.record)
-            .ok()
-            .filter(|_| keyspaces.len() == 1);
+        // Reading a leaf is a slow random access, because leaves are sorted by hash. It is only
+        // needed if the record may have belonged to another keyspace.
+        let record = if keyspaces.len() == 1 {
+            Record::decode(&deleted.record).ok()
+        } else {
+            None
+        };
         for id in keyspaces.iter().map(|&keyspace| VnodeId {
             partition,
             keyspace,
@@ -312,7 +318,7 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Removes a leaf from the sums in memory. `digest` is `None` if the leaf cannot be read.
+    /// Removes a leaf from the in-memory Merkle tree. `digest` is `None` if the leaf is unreadable.
     fn note_deleted_leaf(&mut self, leaf: Leaf<'_>, digest: Option<Digest>) {
         let id = leaf.at.vnode;
         if !self.vnodes.contains_key(&id) {
@@ -321,7 +327,7 @@ impl<W> Replica<W> {
         if digest.is_none() {
             return self.vnode_state(id).hashes.reload(id);
         }
-        self.follow_leaf(leaf, digest, None);
-        self.note_for_scrub(leaf.at, digest, None);
+        self.apply_leaf_change(leaf, digest, None);
+        self.update_scrub_hashes(leaf.at, digest, None);
     }
 }

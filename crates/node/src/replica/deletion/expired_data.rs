@@ -1,5 +1,5 @@
-//! Expired values whose data stays until other replicas confirm their expiry: finds them, measures
-//! them, and deletes their data. [`crate::gc::expired_data`] decides when that is allowed.
+//! Finds, measures and deletes the payloads of expired values, which are retained until other
+//! replicas confirm the expiry. [`crate::gc::expired_data`] decides when deletion is allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -13,27 +13,26 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget};
 use crate::replica::Replica;
 use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
 use crate::replica::rows::expiry_index::{self, position_at};
-use crate::replica::rows::records::RecordIndexInfo;
+use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
-use crate::replica::units::cost_of;
+use crate::replica::units::decoded_cost;
 
-/// The maximum number of keys in one round, and the most units of work for their records.
+/// The limits per round: the number of keys, and the work units spent on their records.
 pub(crate) const BATCH_KEYS_MAX: usize = 64;
 const BATCH_UNITS_MAX: usize = 256;
 
-/// The maximum number of rows that one step of the measurement passes, and how many of their
-/// records it reads.
+/// The limits per measurement step: the index rows scanned, and the records sampled from them.
 const MEASURED_ROWS_MAX: usize = 512;
 const MEASURED_RECORDS_MAX: usize = 8;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Some of the expired values that wait for the garbage collection.
+/// A batch of expired values that await garbage collection.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiredValueBatch {
-    /// Those whose data is worth deleting, each with its size in bytes.
+    /// The values that are large enough for their data to be worth deleting, with sizes in bytes.
     pub(crate) large: Vec<(KeyTombstones, u64)>,
-    /// The size of all of them, in bytes.
+    /// The total size of all values in the batch, in bytes.
     pub(crate) bytes: u64,
     /// The number of keys that were visited.
     pub(crate) visited: u64,
@@ -46,37 +45,38 @@ pub(crate) struct ExpiredValueBatch {
 pub(crate) struct GracePeriodEstimate {
     /// The next row in the expiry index.
     from: Vec<u8>,
-    /// The size of the values in bytes, by the minute of their expiry times.
+    /// The size of the values in bytes, grouped by the minute in which they expired.
     bytes: BTreeMap<u64, u64>,
 }
 
 /// The size of the live values with these dots, in bytes.
-fn size(record: &Record, dots: &DotSet) -> u64 {
+fn payload_bytes(record: &Record, dots: &DotSet) -> u64 {
     let live = record.live().iter().filter(|s| dots.contains(s.range.dot));
     live.map(|sibling| sibling.payload.len() as u64).sum()
 }
 
 impl<W> Replica<W> {
-    /// Returns the next expired values that the sweep has passed on to the garbage
-    /// collection, beginning at row `from` of the tombstone index.
-    pub(crate) fn waiting_values(
+    /// Returns the next batch of expired values that the sweep has queued for garbage collection,
+    /// starting at row `from` of the tombstone index.
+    pub(crate) fn scan_expired_values(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         confirms_expiry: impl Fn(BucketId) -> bool,
     ) -> Result<ExpiredValueBatch, Rejection> {
-        let rows = tombstone_index::scan(self.storage(), vnode, from.as_deref(), BATCH_KEYS_MAX);
-        let rows = rows.map_err(|e| unreadable(&e))?;
-        let (mut waiting, mut units) = (ExpiredValueBatch::default(), 0);
+        let rows = tombstone_index::scan(self.storage(), vnode, from.as_deref(), BATCH_KEYS_MAX)
+            .map_err(|e| unreadable(&e))?;
+        let mut waiting = ExpiredValueBatch::default();
+        let mut units = 0;
         for (row, _) in &rows {
             waiting.visited += 1;
             if let Some(KeyRef { bucket, key, .. }) =
-                tombstone_index::key_of(row).filter(|at| confirms_expiry(at.bucket))
+                tombstone_index::key_of(row).filter(|key_ref| confirms_expiry(key_ref.bucket))
                 && let Ok(record) = self.load_record(vnode, bucket, key)
             {
-                units += cost_of(&record);
+                units += decoded_cost(&record);
                 let dots = expired(&record, self.wall_clock.expired_up_to_ms);
-                let bytes = size(&record, &dots);
+                let bytes = payload_bytes(&record, &dots);
                 waiting.bytes += bytes;
                 if bytes > 0 && without_confirmed_data(&record, &dots, DATA_BYTES_MIN).is_some() {
                     let entry = KeyTombstones {
@@ -97,8 +97,8 @@ impl<W> Replica<W> {
     }
 
     /// Deletes the data of a key's expired values, if other replicas have `confirmed` all of them.
-    /// Returns the size of what is left of them, in bytes. `None` if nothing has changed.
-    pub(crate) fn delete_data(
+    /// Returns their remaining size in bytes, or `None` if nothing changed.
+    pub(crate) fn delete_expired_data(
         &mut self,
         vnode: VnodeId,
         KeyTombstones { bucket, key, .. }: &KeyTombstones,
@@ -111,10 +111,11 @@ impl<W> Replica<W> {
             return None;
         }
         let smaller = without_confirmed_data(&record, &dots, DATA_BYTES_MIN)?;
-        let (before, mut batch) = (RecordIndexInfo::of(&record), Batch::new());
+        let before = RecordIndexInfo::of(&record);
+        let mut batch = Batch::new();
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        Some(size(&smaller, &dots))
+        Some(payload_bytes(&smaller, &dots))
     }
 
     /// The estimated size of the expired values in their grace period, in bytes.
@@ -140,51 +141,55 @@ impl<W> Replica<W> {
         )
     }
 
-    /// Measures some of the values that have just expired, and forgets the values that
-    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. It looks
-    /// only at these `buckets`. Returns whether there are more.
+    /// Adds the newly expired values in `buckets` to the estimate, and removes those that expired
+    /// more than `kept_ms` ago. Sizes are extrapolated from the first few records. Returns whether
+    /// more rows remain.
     pub(crate) fn measure_expired(&mut self, kept_ms: u64, buckets: &BTreeSet<BucketId>) -> bool {
         let now_ms = self.wall_clock.now_ms;
         let first_ms = now_ms.saturating_sub(kept_ms);
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
-        let lately = &mut self.in_grace_period;
-        lately.bytes.retain(|minute, _| minutes.contains(minute));
-        let (first, to) = (position_at(first_ms), position_at(now_ms + 1));
+        let estimate = &mut self.in_grace_period;
+        estimate.bytes.retain(|minute, _| minutes.contains(minute));
+        let first = position_at(first_ms);
+        let to = position_at(now_ms + 1);
         let last = position_at(now_ms + MINUTE_MS);
-        if lately.from[..] < first[..] || lately.from[..] > last[..] {
+        if estimate.from[..] < first[..] || estimate.from[..] > last[..] {
             // The node has just started, or its clock has jumped.
-            lately.bytes.clear();
-            lately.from = first.to_vec();
+            estimate.bytes.clear();
+            estimate.from = first.to_vec();
         }
-        if lately.from[..] >= to[..] {
+        if estimate.from[..] >= to[..] {
             return false;
         }
-        let (mut rows, mut passed, mut next) = (Vec::new(), 0, None);
-        let visitor = |row: &[u8], _: &[u8]| {
-            if passed == MEASURED_ROWS_MAX {
+        let mut rows = Vec::new();
+        let mut scanned = 0;
+        let mut next = None;
+        // This is only an estimate, so read errors are ignored.
+        let _ = expiry_index::visit(&*self.storage, &estimate.from, &to, |row, _| {
+            if scanned == MEASURED_ROWS_MAX {
                 next = Some(row.to_vec());
                 return ControlFlow::Break(());
             }
-            passed += 1;
+            scanned += 1;
             if expiry_index::bucket_of(row).is_some_and(|bucket| buckets.contains(&bucket)) {
                 rows.push(Bytes::copy_from_slice(row));
             }
             ControlFlow::Continue(())
-        };
-        // This is only an estimate, so it skips what cannot be read.
-        let _ = expiry_index::visit(&*self.storage, &lately.from, &to, visitor);
+        });
         let has_more = next.is_some();
-        lately.from = next.unwrap_or(to.to_vec());
-        let (mut sampled, mut bytes, mut units) = (0, 0, 0);
+        estimate.from = next.unwrap_or(to.to_vec());
+        let mut sampled = 0;
+        let mut bytes = 0;
+        let mut units = 0;
         for row in rows.iter().take(MEASURED_RECORDS_MAX) {
             if units >= BATCH_UNITS_MAX {
                 break;
             }
-            let record = &expiry_index::record_of(self.storage(), row).unwrap_or_default();
+            let record = &records::get_by_expiry_row(self.storage(), row).unwrap_or_default();
             let expiry = expiry_index::time_of(row);
             let ended = record.ends().filter(|(_, end_ms)| *end_ms == expiry);
             bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
-            units += cost_of(record);
+            units += decoded_cost(record);
             sampled += 1;
         }
         for expiry in rows.iter().filter_map(|row| expiry_index::time_of(row)) {

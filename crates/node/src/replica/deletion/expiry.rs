@@ -1,15 +1,14 @@
 //! TTL expiry: when expired values are hidden, and when they are deleted (rule R16).
 //!
-//! An expiry time is a wall-clock time. All clocks of a cluster are assumed to be within
-//! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a value from
-//! its expiry time on, by its own clock. When every clock has passed the expiry time, no client can
-//! extend it any more. But another region may have extended it while it was cut off. So a replica
-//! keeps the expired value until all primaries have confirmed that it has expired there too. This
-//! is the work of [tombstone garbage collection](crate::gc::tombstone_gc).
+//! Expiry times are wall-clock times, and all clocks in a cluster are assumed to be within
+//! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a value once
+//! its own clock reaches the expiry time. After every clock has passed that time, no client can
+//! extend it, but a partitioned region may already have done so. A replica therefore keeps the
+//! expired value until all primaries confirm the expiry, as part of [tombstone garbage
+//! collection](crate::gc::tombstone_gc).
 //!
-//! An index lists the stored records that have expiry times, in the order of the expiry times. So
-//! the expired values are found without a look at any other record. The *sweep* passes them on to
-//! the garbage collection.
+//! The expiry index lists records by expiry time, so finding expired values needs no full scan. The
+//! *sweep* walks this index and queues them for garbage collection.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -22,22 +21,22 @@ use quorate_storage::{Batch, DurabilityLevel, PrefetchTarget, StorageError};
 use crate::replica::Replica;
 use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::expiry_index::{self, position_at};
-use crate::replica::rows::records::RecordIndexInfo;
+use crate::replica::rows::records::{self, RecordIndexInfo};
 use crate::replica::rows::{skip_corrupt, tombstone_index};
-use crate::replica::units::{SEEK_UNITS, cost_of};
+use crate::replica::units::{SEEK_UNITS, decoded_cost};
 
-/// The minimum time between two slices of the sweep, in microseconds. With 64 records in a slice,
-/// the sweep handles about ten thousand records a second. It then takes about a tenth of the
-/// thread, but only while there are expired values to delete.
+/// The minimum interval between sweep slices, in microseconds. At 64 records per slice, the sweep
+/// handles about 10,000 records per second and uses about 10% of the thread while there are expired
+/// values to delete.
 pub(crate) const SLICE_EVERY_US: u64 = 5_000;
 
 /// The data of an expired value is deleted early if it has this size or more, in bytes. Deleting
 /// less would not justify another write.
 pub(crate) const DATA_BYTES_MIN: usize = 256;
 
-/// The dots of the values that have expired at time `at_ms` and can be garbage-collected. There are
-/// none as long as an expired value hides others. The [pruner](crate::gc::prune) deletes these
-/// first.
+/// Returns the dots of the values that have expired by `at_ms` and can be garbage-collected. The
+/// result is empty while an expired value hides other values, which the [pruner](crate::gc::prune)
+/// must delete first.
 pub(crate) fn expired(record: &Record, at_ms: u64) -> DotSet {
     let mut dots = DotSet::new();
     for range in record.expired(at_ms) {
@@ -50,44 +49,45 @@ pub(crate) fn expired(record: &Record, at_ms: u64) -> DotSet {
     }
 }
 
-/// The record without the data of values that have expired at time `at_ms`. A replica keeps expired
-/// values while another one is unreachable, which can take days. `None` if there is little to gain.
+/// Returns the record with the data of values expired by `at_ms` stripped, or `None` if that saves
+/// little. This matters because expired values are retained while a replica is unreachable, which
+/// can last days.
 ///
-/// If another replica knows a later expiry time of such a value, it also has the data. Of two
-/// copies, a merge keeps the greater payload, which is the complete one.
+/// This is safe because a replica that knows a later expiry time also has the data, and a merge
+/// keeps the greater payload, which is the complete one.
 fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
     let expired: DotSet = record.expired(at_ms).map(|range| range.dot).collect();
     let mut live = record.live().to_vec();
     let mut is_smaller = false;
     for sibling in &mut live {
         let is_large = sibling.payload.len() >= DATA_BYTES_MIN;
-        let rest = if is_large && expired.contains(sibling.range.dot) {
+        let stripped = if is_large && expired.contains(sibling.range.dot) {
             quorate_crdt::without_data(&sibling.payload)
         } else {
             None
         };
-        if let Some(rest) = rest {
-            sibling.payload = rest;
+        if let Some(stripped) = stripped {
+            sibling.payload = stripped;
             is_smaller = true;
         }
     }
     is_smaller.then(|| Record::from_parts(live, record.tombstones().clone()))
 }
 
-/// How far the sweep has gone through the expiry index.
+/// The sweep's position in the expiry index.
 #[derive(Debug, Default)]
 pub(crate) struct SweepCursor {
-    /// No row before this one is left, except rows whose records could not be read. The sweep
-    /// continues here, because it is slow to skip deleted rows from the start each time.
+    /// The resume position, which avoids skipping over all deleted rows on every slice. The only
+    /// rows that remain before it are those of unreadable records.
     from: Vec<u8>,
     /// The number of keys whose expired values were deleted since it was last reported.
     pub(super) dropped: u64,
 }
 
 impl SweepCursor {
-    /// Records that a record with these expiry times was stored. If the clock was set back, they
-    /// may lie before the position of the sweep. The sweep then goes back to them.
-    pub(crate) fn noticed(&mut self, expiries: &[u64]) {
+    /// Rewinds the cursor if one of these newly stored expiry times precedes it, which can happen
+    /// after the clock was set back.
+    pub(crate) fn rewind_for_expiries(&mut self, expiries: &[u64]) {
         if let Some(first) = expiries.iter().min()
             && position_at(*first)[..] < self.from[..]
         {
@@ -102,12 +102,12 @@ impl<W> Replica<W> {
         std::mem::take(&mut self.sweep.dropped)
     }
 
-    /// How many more keys without an expiry time each bucket has since the start of the node.
+    /// Returns the net growth in keys without a TTL since startup, per bucket.
     pub(crate) fn non_expiring_growth(&self) -> impl Iterator<Item = (&BucketId, &i64)> {
         self.non_expiring.iter()
     }
 
-    /// A bulk delete in the part of the expiry index that the sweep has not deleted yet.
+    /// Returns a bulk delete over the unswept part of the expiry index.
     pub(crate) fn expiry_deletion(&self) -> IndexDeletion {
         IndexDeletion::of_expiries(self.sweep.from.clone())
     }
@@ -119,8 +119,8 @@ impl<W> Replica<W> {
         expiry_index::targets_with_records(bounds, units)
     }
 
-    /// Passes expired values on to the garbage collection, for about `units` units of work and at
-    /// least one row of the index. Returns whether there may be more.
+    /// Queues expired values for garbage collection. Does about `units` units of work, and
+    /// processes at least one index row. Returns whether there may be more.
     pub(crate) fn sweep(&mut self, units: usize) -> bool {
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
         let to = position_at(expired_up_to_ms.saturating_add(1));
@@ -134,7 +134,7 @@ impl<W> Replica<W> {
         let rows_max = (units / SEEK_UNITS).max(1);
         let from = &self.sweep.from;
         let mut rows = Vec::new();
-        let visitor = |row: &[u8], keyspace: &[u8]| {
+        let visited = expiry_index::visit(self.storage(), from, &to, |row, keyspace| {
             rows.push((
                 Bytes::copy_from_slice(row),
                 Bytes::copy_from_slice(keyspace),
@@ -144,8 +144,7 @@ impl<W> Replica<W> {
             } else {
                 ControlFlow::Break(())
             }
-        };
-        let visited = expiry_index::visit(self.storage(), from, &to, visitor);
+        });
         let corrupt = match skip_corrupt(visited, from) {
             Ok(corrupt) => corrupt,
             // The first row is corrupt, and storage does not know its key.
@@ -163,44 +162,53 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         let mut seen: BTreeSet<Vec<u8>> = BTreeSet::new();
         let mut units = units.max(1);
-        let mut more = rows.len() >= rows_max;
+        let mut has_more = rows.len() >= rows_max;
         let mut next = match (corrupt, rows.last()) {
             // Skip a corrupt row until the next start.
             (Some((_, next)), _) => {
-                more = true;
+                has_more = true;
                 next
             }
-            (None, Some((row, _))) if more => [row, &[0][..]].concat(),
+            (None, Some((row, _))) if has_more => [row, &[0][..]].concat(),
             _ => to.to_vec(),
         };
         for (row, keyspace) in &rows {
             if units == 0 {
-                (next, more) = (row.to_vec(), true);
+                next = row.to_vec();
+                has_more = true;
                 break;
             }
-            let Some(at) = expiry_index::key_of(row, keyspace) else {
+            let Some(key_ref) = expiry_index::key_of(row, keyspace) else {
                 continue;
             };
-            let record_row = at.row();
+            let record_row = key_ref.row();
             if !seen.contains(&record_row) {
-                let record = match expiry_index::record_of(self.storage(), row) {
+                let record = match records::get_by_expiry_row(self.storage(), row) {
                     Ok(record) => record,
                     // The next sweep tries this row again.
                     Err(Rejection::ReadFailed(_)) => {
-                        (next, more) = (row.to_vec(), false);
+                        next = row.to_vec();
+                        has_more = false;
                         break;
                     }
-                    // Keep the row, because it is not known what became of a corrupt record.
+                    // Keep the index row, because the state of a corrupt record is unknown.
                     Err(_) => continue,
                 };
-                units = units.saturating_sub(SEEK_UNITS + cost_of(&record));
+                units = units.saturating_sub(SEEK_UNITS + decoded_cost(&record));
                 if let Some(smaller) = without_data(&record, expired_up_to_ms) {
                     let before = RecordIndexInfo::of(&record);
-                    self.put_record(at.vnode, at.bucket, at.key, &before, &smaller, &mut batch);
+                    self.put_record(
+                        key_ref.vnode,
+                        key_ref.bucket,
+                        key_ref.key,
+                        &before,
+                        &smaller,
+                        &mut batch,
+                    );
                 }
                 if !expired(&record, expired_up_to_ms).is_empty() {
-                    self.vnodes_with_tombstones.insert(at.vnode);
-                    tombstone_index::put_unmarked(at, &mut batch);
+                    self.vnodes_with_tombstones.insert(key_ref.vnode);
+                    tombstone_index::put_unmarked(key_ref, &mut batch);
                 }
                 seen.insert(record_row);
             }
@@ -211,20 +219,20 @@ impl<W> Replica<W> {
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
         }
-        more
+        has_more
     }
 
-    /// Finds the end of the corrupt rows at the position of the sweep, by a binary search. Returns
-    /// the first time in milliseconds from which rows can be read, and at most `to`. `None` if the
-    /// index cannot be read now.
+    /// Binary-searches for the end of the corrupt rows at the sweep's position. Returns the first
+    /// readable expiry time in milliseconds, capped at `to`, or `None` on a transient read error.
     fn first_readable_expiry(&self, to: u64) -> Option<u64> {
         let from = expiry_index::time_of(&self.sweep.from);
-        let (mut corrupt, mut readable) = (from.unwrap_or(0), to);
+        let mut corrupt = from.unwrap_or(0);
+        let mut readable = to;
         while readable - corrupt > 1 {
             let middle = corrupt.midpoint(readable);
-            let (from, to) = (position_at(middle), position_at(to));
-            let first = |_: &[u8], _: &[u8]| ControlFlow::Break(());
-            match expiry_index::visit(self.storage(), &from, &to, first) {
+            let from = position_at(middle);
+            let to = position_at(to);
+            match expiry_index::visit(self.storage(), &from, &to, |_, _| ControlFlow::Break(())) {
                 Ok(()) => readable = middle,
                 Err(StorageError::Corrupt { .. }) => corrupt = middle,
                 Err(_) => return None,

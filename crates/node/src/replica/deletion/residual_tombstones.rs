@@ -1,31 +1,32 @@
-//! Residual tombstones keep late writes from resurrecting a value after tombstone garbage
-//! collection. A tombstone names writes by their *dots*, pairs of an actor and a counter. Its
-//! residue is its intervals with counters that are not in this replica's vector clock.
+//! Residual tombstones prevent delayed writes from resurrecting a value after tombstone garbage
+//! collection. A tombstone identifies writes by their *dots*, pairs of an actor and a counter. Its
+//! residual part consists of the intervals that contain counters missing from this replica's dot
+//! clock.
 //!
-//! Tombstones are stored as intervals of counters. Only the last counter of an interval is certain
-//! to be a dot of its key. A counter that this replica has never seen may be a dot of another key.
-//! That dot may still be on its way, or it was lost with the disk of the node that created it. The
-//! counter may also be a dot of this key that a fallback has yet to hand over.
+//! Tombstones are stored as counter intervals, and only the last counter of an interval is certain
+//! to be a dot of that key. An unseen counter may be a dot of another key that is still in flight,
+//! or that was lost with the disk of the node that created it. It may also be a dot of this key
+//! that a fallback has yet to hand off.
 //!
-//! A replica rejects delayed copies of values that it has seen. So when it purges a tombstone, it
-//! only has to remember the intervals with unseen counters. It stores them here. If a value with
-//! such a dot arrives for this very key, the replica removes it.
+//! A replica already rejects delayed duplicates of values that it has seen, so when it purges a
+//! tombstone, it only has to retain the intervals with unseen counters. If a value with such a dot
+//! later arrives for the same key, the replica removes it.
 //!
-//! *Invariant (R15):* for each purged tombstone, each replica has seen every counter, or has it
-//! here.
+//! *Invariant (R15):* every replica has either seen each counter of a purged tombstone, or retains
+//! it in a residual tombstone.
 //!
 //! A replica that missed some overwrites of a key never sees their dots, because no replica has
-//! these values any more. So it would keep these counters forever. To forget them, it runs
-//! anti-entropy with all other replicas ([`Replica::note_equal_to`]). If two of them have seen a
-//! dot, and none of them has a value that this replica lacks, then the value of this dot was
-//! removed, whatever its key is. The replica then *adopts* the dot: it counts it as seen. From then
-//! on, it rejects a late copy of the value by its clock.
+//! those values any more. To avoid retaining the counters forever, it runs anti-entropy with all
+//! other replicas ([`Replica::record_completed_exchange`]). If two of them have seen a dot, and
+//! none has a value that this replica lacks, then that dot's value was removed, whichever key it
+//! belonged to. The replica then *adopts* the dot, that is, counts it as seen, so its clock rejects
+//! any delayed duplicate.
 //!
-//! The tombstones of a self-contained record are not purged. The replica closes the holes of its
-//! clock among them by the same exchanges ([`Replica::note_holes`]).
+//! The tombstones of a self-contained record are never purged. The same exchanges close the gaps
+//! that they cover in the clock ([`Replica::record_clock_gaps`]).
 //!
-//! A replica that was away for long may have residual tombstones for most of its keys. So they stay
-//! on disk. Memory has only the union of their counters.
+//! After a long outage, a replica may have residual tombstones for most of its keys. They are
+//! therefore stored on disk, and only the union of their counters is kept in memory.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -44,24 +45,25 @@ const TRIM_BATCH_MAX: usize = 128;
 /// A vnode's in-memory residual tombstone state.
 #[derive(Debug, Default)]
 pub(crate) struct ResidualTombstoneState {
-    /// The number of keys that have some.
+    /// The number of keys with residual tombstones.
     keys: u64,
-    /// The counters of all residual tombstones, and other holes to close. They stay until `keys` is
-    /// 0 and the comparison is done.
+    /// The counters of all residual tombstones, plus other clock gaps to close. They are cleared
+    /// once `keys` is 0 and the comparison has finished.
     counters: PagedDotSet,
-    /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
+    /// The progress of the exchanges with all other replicas, which allow these tombstones to be
+    /// dropped. `None` once they have finished.
     comparison: Option<ResidualSyncState>,
 }
 
 impl ResidualTombstoneState {
-    /// Exchanges with all other replicas again, because this vnode may lack data.
+    /// Restarts the exchanges with all other replicas, because this vnode may be missing data.
     pub(crate) fn reset_comparison(&mut self) {
         if let Some(comparison) = &mut self.comparison {
             *comparison = ResidualSyncState::default();
         }
     }
 
-    /// Notes new tombstones. The other replicas have to be asked about them.
+    /// Adds tombstones, and restarts the comparison so that it covers them.
     fn add(&mut self, dots: &DotSet, is_new_key: bool) {
         self.keys += u64::from(is_new_key);
         self.counters.join(dots);
@@ -84,11 +86,11 @@ impl ResidualTombstoneState {
 /// What the other replicas of a vnode know about its residual tombstones.
 #[derive(Debug, Default)]
 struct ResidualSyncState {
-    /// The replicas with which this vnode was found equal, or made equal.
+    /// The replicas with which this vnode has completed an exchange.
     equal_to: BTreeSet<NodeId>,
-    /// The residual counters that at least one of these had seen.
+    /// The residual counters seen by at least one of those replicas.
     seen_once: DotSet,
-    /// The residual counters that at least two of these had seen.
+    /// The residual counters seen by at least two of those replicas.
     seen_twice: DotSet,
 }
 
@@ -103,7 +105,7 @@ impl<W> Replica<W> {
         visited.map(drop)
     }
 
-    /// `None` if the vnode has no residual tombstones, as usual.
+    /// Returns `None` in the common case that the vnode has no residual tombstones.
     pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstoneState> {
         let residual = &self.vnodes.get(&vnode)?.residual;
         (residual.keys > 0).then_some(residual)
@@ -127,9 +129,9 @@ impl<W> Replica<W> {
         residual::get(self.storage(), KeyRef::new(vnode, bucket, key))
     }
 
-    /// The dots of values in `incoming` that this replica has as residual tombstones. Merge them
-    /// before `incoming`. Otherwise, it would bring back deleted values.
-    pub(crate) fn already_removed(
+    /// Returns the live dots of `incoming` that are covered by residual tombstones. Merge them
+    /// before `incoming`, which would otherwise resurrect deleted values.
+    pub(crate) fn dots_with_residual_tombstones(
         &self,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
         incoming: &Record,
@@ -139,38 +141,42 @@ impl<W> Replica<W> {
         if counters.is_none() || !live.any(|dot| counters.contains(dot)) {
             return Ok(DotSet::new());
         }
-        let residual = self.residual_tombstones_of(vnode, bucket, key);
-        let residual = residual.map_err(|e| unreadable(&e))?;
+        let residual = self
+            .residual_tombstones_of(vnode, bucket, key)
+            .map_err(|e| unreadable(&e))?;
         let live = incoming.live().iter().map(|s| s.range.dot);
         Ok(live.filter(|dot| residual.contains(*dot)).collect())
     }
 
-    /// Stores the unseen `rest` of tombstones that are being purged.
+    /// Stores the `unseen` part of tombstones that are being purged.
     pub(in crate::replica) fn keep_residual_tombstones(
         &mut self,
-        at: KeyRef<'_>,
-        rest: &DotSet,
+        key_ref: KeyRef<'_>,
+        unseen: &DotSet,
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
-        if rest.is_empty() {
+        if unseen.is_empty() {
             return Ok(());
         }
-        let mut dots = self.residual_tombstones_of(at.vnode, at.bucket, at.key)?;
+        let mut dots = self.residual_tombstones_of(key_ref.vnode, key_ref.bucket, key_ref.key)?;
         let is_new_key = dots.is_empty();
-        if dots.join(rest) {
-            residual::put(at, &dots, batch);
-            self.vnode_state(at.vnode).residual.add(rest, is_new_key);
+        if dots.join(unseen) {
+            residual::put(key_ref, &dots, batch);
+            self.vnode_state(key_ref.vnode)
+                .residual
+                .add(unseen, is_new_key);
         }
         Ok(())
     }
 
-    /// Notes the unseen counters among the tombstones of a self-contained record, so that the vnode
+    /// Records the unseen counters in a self-contained record's tombstones, so that the vnode
     /// adopts them after its next exchanges. The vnode must be loaded.
-    pub(in crate::replica) fn note_holes(&mut self, vnode: VnodeId, tombstones: &DotSet) {
+    pub(in crate::replica) fn record_clock_gaps(&mut self, vnode: VnodeId, tombstones: &DotSet) {
         let dots = self.dots(vnode).expect("the vnode was just loaded");
         let holes = dots.seen().uncovered(tombstones);
         if !holes.is_empty() {
-            // A comparison under way continues, or reordered writes of a busy key could starve it.
+            // Do not restart a running comparison, or reordered writes to a hot key could starve
+            // it.
             let residual = &mut self.vnode_state(vnode).residual;
             residual.counters.join(&holes);
             residual.counters.take_changed();
@@ -178,19 +184,21 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Whether this vnode has residual tombstones, and has not exchanged with this other replica
-    /// since it got them.
-    pub(crate) fn is_to_compare_residual(&self, vnode: VnodeId, other: NodeId) -> bool {
+    /// Whether this vnode has residual tombstones that it has yet to compare with `other` in an
+    /// exchange.
+    pub(crate) fn needs_residual_comparison(&self, vnode: VnodeId, other: NodeId) -> bool {
         let vnode = self.vnodes.get(&vnode);
         let comparison = vnode.and_then(|vnode| vnode.residual.comparison.as_ref());
         comparison.is_some_and(|comparison| !comparison.equal_to.contains(&other))
     }
 
-    /// Records that this vnode had every live value of another replica, which had seen the dots
-    /// `theirs`. Once this is so for all `others`, adopts the residual counters that two of them
-    /// had seen, or the only other replica. One of several is not enough, because it may have lost
-    /// the value silently. All are too many, because a whole region may have missed the writes.
-    pub(crate) fn note_equal_to(
+    /// Records that this vnode had every live value of replica `other`, which had seen the dots
+    /// `theirs`.
+    ///
+    /// Once that holds for all `others`, adopts the residual counters seen by two of them (or by
+    /// the only one). One of several is not enough, because it may have lost the value silently.
+    /// Requiring all is too strict, because a whole region may have missed the writes.
+    pub(crate) fn record_completed_exchange(
         &mut self,
         id: VnodeId,
         other: NodeId,
@@ -225,30 +233,33 @@ impl<W> Replica<W> {
         residual::prefetch_targets(bounds, TRIM_BATCH_MAX)
     }
 
-    /// Deletes the residual tombstones whose counters this replica has seen since, and those of
-    /// keys for which `is_over` is true. Checks a limited number of keys, and continues after them
-    /// in the next call. Returns whether it has deleted some, and more keys follow.
-    pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&OwnedKey) -> bool) -> bool {
+    /// Deletes the residual tombstones whose counters this replica has since seen, and those of
+    /// keys for which `is_obsolete` is true. Each call checks one page of keys, resuming after the
+    /// previous one. Returns true if it changed any rows and more keys remain.
+    pub(crate) fn trim_residual_tombstones(
+        &mut self,
+        is_obsolete: impl Fn(&OwnedKey) -> bool,
+    ) -> bool {
         let bounds = residual::all().resumed_at(self.trimmed.take().as_deref());
         let Ok(page) = residual::page(self.storage(), &bounds, TRIM_BATCH_MAX) else {
             return false;
         };
         let mut batch = Batch::new();
-        for (at, dots) in page.rows {
+        for (owned_key, dots) in page.rows {
             // Skip a vnode whose data is being deleted, or whose dot clock cannot be read now.
-            if self.residual(at.0).is_none() {
+            if self.residual(owned_key.0).is_none() {
                 continue;
             }
-            let Ok(vnode) = self.vnode(at.0) else {
+            let Ok(vnode) = self.vnode(owned_key.0) else {
                 continue;
             };
-            let rest = vnode.seen().uncovered(&dots);
-            let key = KeyRef::new(at.0, at.1, &at.2);
-            if rest.is_empty() || is_over(&at) {
-                self.vnode_state(at.0).residual.remove_key();
+            let unseen = vnode.seen().uncovered(&dots);
+            let key = KeyRef::new(owned_key.0, owned_key.1, &owned_key.2);
+            if unseen.is_empty() || is_obsolete(&owned_key) {
+                self.vnode_state(owned_key.0).residual.remove_key();
                 residual::delete(key, &mut batch);
-            } else if rest != dots {
-                residual::put(key, &rest, &mut batch);
+            } else if unseen != dots {
+                residual::put(key, &unseen, &mut batch);
             }
         }
         self.trimmed = page.next;
@@ -267,7 +278,7 @@ impl<W> Replica<W> {
         count: usize,
     ) -> Vec<PrefetchTarget> {
         let bounds = residual::of_vnode(vnode);
-        if from.is_some_and(|from| residual::has_position(vnode, from)) {
+        if from.is_some_and(|from| residual::contains_position(vnode, from)) {
             return vec![residual::prefetch_targets(bounds.resumed_at(from), count)];
         }
         let first = self
@@ -277,9 +288,9 @@ impl<W> Replica<W> {
         first.into_iter().chain([indexed]).collect()
     }
 
-    /// The tombstones of at most `count` keys of a vnode, for a replica that adopts this one's
-    /// clock. Also returns where to continue, if there are more. The residual tombstones come last,
-    /// because others may become residual meanwhile.
+    /// Returns the tombstones of up to `count` keys for a replica that adopts this vnode's clock,
+    /// and the resume position if more remain. Residual tombstones come last, because ordinary ones
+    /// may become residual during the scan.
     pub(crate) fn all_tombstones_of(
         &mut self,
         vnode: VnodeId,
@@ -287,21 +298,25 @@ impl<W> Replica<W> {
         count: usize,
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Rejection> {
         let (mut found, from) = match from {
-            Some(from) if residual::has_position(vnode, &from) => (Vec::new(), Some(from)),
+            Some(from) if residual::contains_position(vnode, &from) => (Vec::new(), Some(from)),
             from => match self.tombstones_of(vnode, from, count)? {
                 (found, None) if self.residual(vnode).is_some() => (found, None),
                 page => return Ok(page),
             },
         };
         let bounds = residual::of_vnode(vnode).resumed_at(from.as_deref());
-        let page = residual::page(self.storage(), &bounds, count - found.len());
-        let page = page.map_err(|e| unreadable(&e))?;
-        found.extend(page.rows.into_iter().map(|(at, dots)| KeyTombstones {
-            bucket: at.1,
-            key: at.2,
-            dots: dots.encode(),
-            expired: false,
-        }));
+        let page = residual::page(self.storage(), &bounds, count - found.len())
+            .map_err(|e| unreadable(&e))?;
+        found.extend(
+            page.rows
+                .into_iter()
+                .map(|((_, bucket, key), dots)| KeyTombstones {
+                    bucket,
+                    key,
+                    dots: dots.encode(),
+                    expired: false,
+                }),
+        );
         Ok((found, page.next))
     }
 }

@@ -1,5 +1,5 @@
-//! The replica's side of tombstone garbage collection: it confirms and purges tombstones, and scans
-//! the index of the keys that have some.
+//! The replica's side of tombstone garbage collection: confirms and purges tombstones, and scans
+//! the tombstone index.
 //!
 //! *Invariant (R15):* a tombstone is purged only once every replica has durably seen the removed
 //! dot and does not have its value. An expired value is deleted only once it has expired on every
@@ -18,48 +18,49 @@ use crate::replica::deletion::expiry;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
-use crate::replica::units::{cost_of, rate_limit_bytes};
+use crate::replica::units::{decoded_cost, rate_limit_bytes};
 use crate::replica::write::merge::MergeSource;
 
-/// A request to confirm or purge skips its remaining keys after this many units of work. A later
-/// pass finds them again. The sender bounds the request too, but only by its own records.
+/// A confirm or purge request skips its remaining keys after this many work units, leaving them for
+/// a later pass. The sender also limits the request, but knows only its own record sizes.
 const REQUEST_UNITS_MAX: usize = 2048;
 
-/// A mark with the tombstones of three actors has about this size. With larger marks, a scan of the
-/// index returns fewer keys.
+/// The approximate size of a GC mark with tombstones from three actors. If marks are larger, an
+/// index scan returns fewer keys.
 const USUAL_MARK_BYTES: usize = 80;
 
 /// Consecutive keys of the tombstone index.
 #[derive(Debug)]
 pub(crate) struct IndexPage {
-    /// The tombstones of each key, and its mark of garbage collection, which may be empty.
+    /// Each key's tombstones and its GC mark, which may be empty.
     pub(crate) keys: Vec<(KeyTombstones, Bytes)>,
     /// The row at which to continue. `None` at the end of the vnode.
     pub(crate) next: Option<Vec<u8>>,
-    /// The amount read. See [`rate_limit_bytes`].
+    /// The number of bytes read, as counted by [`rate_limit_bytes`].
     pub(crate) bytes: u64,
 }
 
 impl<W> Replica<W> {
-    /// Merges tombstones, and returns the tombstones that this replica confirms, for each key. Send
-    /// the reply with [`Replica::reply_after_group_commit`]. `over` says for each key whether its
-    /// bucket generation is over.
+    /// Merges tombstones, and returns those that this replica confirms, per key. Send the reply
+    /// with [`Replica::reply_after_group_commit`]. `obsolete` indicates for each key whether its
+    /// bucket generation has ended.
     pub(crate) fn confirm_tombstones(
         &mut self,
         vnode: VnodeId,
         tombstones: &[KeyTombstones],
-        over: &[bool],
+        obsolete: &[bool],
     ) -> Result<Vec<Bytes>, Rejection> {
         if !self.is_intact(vnode)? {
             return Err(Rejection::Recovering(
                 "local state may be incomplete".to_owned(),
             ));
         }
-        let (mut confirmed, mut units) = (Vec::with_capacity(tombstones.len()), 0);
-        for (entry, over) in tombstones.iter().zip(over) {
-            let removed = removed(entry)?;
-            if *over {
-                // This generation of the bucket is over, so no client is shown anything of it.
+        let mut confirmed = Vec::with_capacity(tombstones.len());
+        let mut units = 0;
+        for (entry, is_obsolete) in tombstones.iter().zip(obsolete) {
+            let removed = decode_removed_dots(entry)?;
+            if *is_obsolete {
+                // This bucket generation has ended, so none of its data is visible to clients.
                 confirmed.push(removed.encode());
                 continue;
             }
@@ -68,20 +69,20 @@ impl<W> Replica<W> {
                 continue;
             }
             let record = self.load_record(vnode, entry.bucket, &entry.key)?;
-            units += cost_of(&record);
+            units += decoded_cost(&record);
             if entry.expired {
                 confirmed.push(self.confirm_expired(vnode, &record, &removed)?.encode());
                 continue;
             }
-            // If this replica merged a tombstone without the value that replaced the removed one,
-            // it would show neither. So confirm only the tombstones that it has already. The node
-            // that asked will send the value, and ask again.
-            if self.would_change_responses(vnode, entry.bucket, &entry.key, &record, &removed)? {
+            // Merging a tombstone without the value that replaced the removed one would make
+            // neither visible, so confirm only the tombstones that are already here. The requester
+            // will send the value and retry.
+            if self.would_change_read_results(vnode, entry.bucket, &entry.key, &record, &removed)? {
                 confirmed.push(removed.intersection(record.tombstones()).encode());
                 continue;
             }
             let incoming = Record::from_parts(Vec::new(), removed.clone());
-            let record = self.apply(
+            let record = self.merge_and_commit(
                 vnode,
                 entry.bucket,
                 &entry.key,
@@ -89,17 +90,19 @@ impl<W> Replica<W> {
                 &incoming,
                 MergeSource::Replica,
             )?;
-            // This replica now has the removal, and shows none of the removed values.
+            // This replica now has the tombstones, and none of the removed values is live.
             debug_assert!(record.live().iter().all(|s| !removed.contains(s.range.dot)));
             confirmed.push(removed.encode());
         }
         Ok(confirmed)
     }
 
-    /// Returns the dots that this replica confirms: their values have expired here too, or were
-    /// here and are gone. It does not confirm a value that it has never seen, because a copy may
-    /// still arrive. It does not confirm the expiry time of a CRDT before the last item that
-    /// expires with it. Without the expiry time, the item might return.
+    /// Returns the dots that this replica confirms: those whose values have expired here too, or
+    /// were seen and have been removed.
+    ///
+    /// An unseen value is not confirmed, because it may still arrive. A CRDT's expiry time is not
+    /// confirmed before the last item that expires with it, because the item could otherwise
+    /// reappear.
     fn confirm_expired(
         &mut self,
         vnode: VnodeId,
@@ -110,8 +113,10 @@ impl<W> Replica<W> {
         confirmed.subtract(&live_dots(record));
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
         confirmed.join(&removed.intersection(&expired));
-        let live = record.live().iter();
-        let kept = live.filter(|s| !s.is_expiry() && !removed.contains(s.range.dot));
+        let kept = record
+            .live()
+            .iter()
+            .filter(|s| !s.is_expiry() && !removed.contains(s.range.dot));
         let used: BTreeSet<ExpiryTime> = kept.map(Sibling::value_name).collect();
         let still_used = record.expiries().filter(|s| used.contains(&s.value_name()));
         confirmed.subtract(&still_used.map(|expiry| expiry.range.dot).collect());
@@ -119,49 +124,54 @@ impl<W> Replica<W> {
     }
 
     /// Purges tombstones that every replica has confirmed. Returns the number of keys that had any.
-    /// Adds each key that it has read to `visited`, with its record afterwards.
+    /// Appends each key that was read to `visited`, with its updated record.
     ///
     /// # Errors
-    /// The rejection of the first key whose record cannot be read. The keys before it are done.
+    /// Fails at the first unreadable record. The preceding keys have been purged.
     pub(crate) fn purge_tombstones<'a>(
         &mut self,
         vnode: VnodeId,
         tombstones: &'a [KeyTombstones],
-        over: &[bool],
+        obsolete: &[bool],
         visited: &mut Vec<(&'a KeyTombstones, Record)>,
     ) -> Result<u64, Rejection> {
-        let (mut batch, mut touched) = (Batch::new(), Vec::new());
-        let rest = tombstones.iter().zip(over).filter(|(_, over)| !**over);
-        let (mut done, mut units) = (Ok(()), 0);
-        for (entry, _) in rest {
-            done = self
+        let mut batch = Batch::new();
+        let mut touched = Vec::new();
+        let current = tombstones
+            .iter()
+            .zip(obsolete)
+            .filter(|(_, is_obsolete)| !**is_obsolete);
+        let mut result = Ok(());
+        let mut units = 0;
+        for (entry, _) in current {
+            result = self
                 .load_record(vnode, entry.bucket, &entry.key)
                 .and_then(|mut record| {
-                    units += cost_of(&record);
+                    units += decoded_cost(&record);
                     if self.purge_key(vnode, entry, &mut record, &mut batch)? {
                         touched.push(KeyRef::new(vnode, entry.bucket, &entry.key).row().into());
                     }
                     visited.push((entry, record));
                     Ok(())
                 });
-            if done.is_err() || units > REQUEST_UNITS_MAX {
+            if result.is_err() || units > REQUEST_UNITS_MAX {
                 break;
             }
         }
-        // Commit even after a failure, because the state in memory has already changed for the keys
-        // before it.
+        // Commit even after a failure, because the in-memory state of the preceding keys has
+        // already changed.
         let purged = touched.len() as u64;
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
-            for at in touched {
-                self.note_unwritten(at);
+            for row in touched {
+                self.mark_row_unwritten(row);
             }
         }
-        done.map(|()| purged)
+        result.map(|()| purged)
     }
 
     /// Purges the tombstones or the expired values of one key, and adds the changed rows to
-    /// `batch`. Returns whether this has changed the record.
+    /// `batch`. Returns whether the record changed.
     fn purge_key(
         &mut self,
         vnode: VnodeId,
@@ -169,8 +179,10 @@ impl<W> Replica<W> {
         record: &mut Record,
         batch: &mut Batch,
     ) -> Result<bool, Rejection> {
-        let (bucket, key, removed) = (entry.bucket, &entry.key[..], removed(entry)?);
-        let at = KeyRef::new(vnode, bucket, key);
+        let bucket = entry.bucket;
+        let key = &entry.key[..];
+        let removed = decode_removed_dots(entry)?;
+        let key_ref = KeyRef::new(vnode, bucket, key);
         let before = RecordIndexInfo::of(record);
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
         let had_any = if entry.expired {
@@ -180,10 +192,10 @@ impl<W> Replica<W> {
             !expired.is_empty()
         } else {
             let had_any = record.purge(&removed);
-            // Keep the intervals with unseen dots as residual tombstones. Otherwise their values
-            // could come back.
-            let rest = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
-            let kept = self.keep_residual_tombstones(at, &rest, batch);
+            // Keep the intervals with unseen dots as residual tombstones, so that their values
+            // cannot be resurrected.
+            let unseen = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
+            let kept = self.keep_residual_tombstones(key_ref, &unseen, batch);
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
@@ -191,28 +203,28 @@ impl<W> Replica<W> {
             self.put_record(vnode, bucket, key, &before, record, batch);
         }
         if record.needs_purge() || !expiry::expired(record, expired_up_to_ms).is_empty() {
-            // Remove the mark of garbage collection, so that the rest is confirmed next. The rest
-            // may be expired values, which the sweep has already passed on.
-            tombstone_index::put_unmarked(at, batch);
+            // Clear the GC mark, so that the remainder is confirmed next. It may include expired
+            // values that the sweep has already queued.
+            tombstone_index::put_unmarked(key_ref, batch);
         }
         Ok(had_any)
     }
 
-    /// Finds the vnodes that have tombstones to garbage-collect, with one seek for each. `own` are
-    /// all vnodes of this node.
+    /// Finds the vnodes that have tombstones to garbage-collect, with one seek per vnode.
     pub(crate) fn load_vnodes_with_tombstones(
         &mut self,
-        own: Vec<VnodeId>,
+        local_vnodes: Vec<VnodeId>,
     ) -> Result<(), StorageError> {
         if !tombstone_index::find_vnodes(&*self.storage, &mut self.vnodes_with_tombstones)? {
-            // Any vnode may have tombstones. The garbage collection forgets vnodes that have none.
-            self.vnodes_with_tombstones.extend(own);
+            // Assume that every vnode has tombstones. Garbage collection drops those that have
+            // none.
+            self.vnodes_with_tombstones.extend(local_vnodes);
         }
         Ok(())
     }
 
-    /// Marks the rows of these keys in the tombstone index for garbage collection. A mark consists
-    /// of `epoch`, a byte that says whether the values have expired, and the removed dots.
+    /// Writes a GC mark to the tombstone index row of each key. A mark consists of `epoch`, a flag
+    /// byte for expired values, and the removed dots.
     pub(crate) fn mark_tombstones(
         &mut self,
         vnode: VnodeId,
@@ -221,18 +233,18 @@ impl<W> Replica<W> {
     ) {
         let mut batch = Batch::new();
         for entry in keys {
-            let at = KeyRef::new(vnode, entry.bucket, &entry.key);
+            let key_ref = KeyRef::new(vnode, entry.bucket, &entry.key);
             let mark = [&epoch, &[u8::from(entry.expired)][..], &entry.dots].concat();
-            tombstone_index::put_marked(at, mark.into(), &mut batch);
+            tombstone_index::put_marked(key_ref, mark.into(), &mut batch);
         }
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
         }
     }
 
-    /// Returns the next tombstones of a vnode, beginning at row `from`, for at most `count` keys.
-    /// Also returns where to continue, if there are more. If the records have more than 8 KiB on
-    /// average, it returns fewer keys, because it reads each record.
+    /// Returns a vnode's tombstones for up to `count` keys starting at row `from`, and the resume
+    /// position if more remain. Every record is read, so fewer keys are returned if the records
+    /// average more than 8 KiB.
     pub(crate) fn tombstones_of(
         &mut self,
         vnode: VnodeId,
@@ -263,9 +275,9 @@ impl<W> Replica<W> {
         tombstone_index::count(self.storage())
     }
 
-    /// The next keys for the garbage collection, see [`Replica::marked_tombstones_of`]. `None` if
-    /// the vnode has nothing to collect. It then leaves [`Replica::vnodes_with_tombstones`].
-    pub(crate) fn next_to_collect(
+    /// Returns the next keys to garbage-collect (see [`Replica::marked_tombstones_of`]). If the
+    /// vnode has none, removes it from [`Replica::vnodes_with_tombstones`] and returns `None`.
+    pub(crate) fn next_gc_page(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
@@ -281,9 +293,10 @@ impl<W> Replica<W> {
         Ok(Some(page))
     }
 
-    /// Like [`Replica::tombstones_of`], with the marks of garbage collection. For a key without
-    /// tombstones to purge, returns its expired values. With `expired_first`, it does so for every
-    /// key that has any. Alternate this, because a key in constant use always has both.
+    /// Like [`Replica::tombstones_of`], but includes the GC marks. For a key without purgeable
+    /// tombstones, returns its expired values instead. With `expired_first`, expired values take
+    /// precedence. Callers should alternate this flag, because a constantly used key always has
+    /// both.
     fn marked_tombstones_of(
         &mut self,
         vnode: VnodeId,
@@ -291,43 +304,46 @@ impl<W> Replica<W> {
         count: usize,
         expired_first: bool,
     ) -> Result<IndexPage, Rejection> {
-        let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
-        let visitor = |row: &[u8], mark: &[u8]| {
-            rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
-            mark_bytes += mark.len();
-            if rows.len() < count && mark_bytes < count * USUAL_MARK_BYTES {
-                return ControlFlow::Continue(());
-            }
-            next = Some([row, &[0]].concat());
-            ControlFlow::Break(())
-        };
-        let scanned = tombstone_index::visit(self.storage(), vnode, from.as_deref(), visitor);
-        // Storage may name the last readable row instead of the corrupt one.
+        let mut rows = Vec::new();
+        let mut mark_bytes = 0;
+        let mut next = None;
+        let scanned =
+            tombstone_index::visit(self.storage(), vnode, from.as_deref(), |row, mark| {
+                rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
+                mark_bytes += mark.len();
+                if rows.len() < count && mark_bytes < count * USUAL_MARK_BYTES {
+                    return ControlFlow::Continue(());
+                }
+                next = Some([row, &[0]].concat());
+                ControlFlow::Break(())
+            });
+        // The error may name the last readable row instead of the corrupt one.
         if let Err(StorageError::Corrupt { key, .. }) = &scanned
             && tombstone_index::is_corrupt(self.storage(), key)
-            && let Some(at) = tombstone_index::key_of(key)
+            && let Some(key_ref) = tombstone_index::key_of(key)
         {
-            // The prefetch has ended at this row, so a second scan would block the node on cold
-            // rows. The call fails, and its pass or exchange is repeated.
-            self.rewrite_tombstone_row(at);
+            // The prefetch stopped at this row, so rescanning now would block the node on uncached
+            // rows. Fail instead, and let the pass or exchange retry.
+            self.rewrite_tombstone_row(key_ref);
         }
         scanned.map_err(|e| unreadable(&e))?;
         let mut tombstones = Vec::with_capacity(rows.len());
-        let (mut units, mut bytes) = (2 * count, 0);
+        let mut units = 2 * count;
+        let mut bytes = 0;
         for (row, mark) in &rows {
             if units == 0 {
                 next = Some(row.to_vec());
                 break;
             }
-            let Some(at) = tombstone_index::key_of(row) else {
+            let Some(key_ref) = tombstone_index::key_of(row) else {
                 continue;
             };
-            let KeyRef { bucket, key, .. } = at;
+            let KeyRef { bucket, key, .. } = key_ref;
             if self.is_corrupt(vnode, bucket, key)? {
                 continue;
             }
             let record = self.load_record(vnode, bucket, key)?;
-            units = units.saturating_sub(cost_of(&record));
+            units = units.saturating_sub(decoded_cost(&record));
             bytes += rate_limit_bytes(row, &record);
             let mut dots = DotSet::new();
             if expired_first || !record.needs_purge() {
@@ -339,8 +355,8 @@ impl<W> Replica<W> {
             }
             if dots.is_empty() {
                 let mut batch = Batch::new();
-                let expiries = tombstone_index::delete(at, &record, &mut batch);
-                self.sweep.noticed(&expiries);
+                let expiries = tombstone_index::delete(key_ref, &record, &mut batch);
+                self.sweep.rewind_for_expiries(&expiries);
                 self.commit_numbered(batch, DurabilityLevel::Written);
                 continue;
             }
@@ -359,17 +375,17 @@ impl<W> Replica<W> {
         })
     }
 
-    /// Writes a corrupt or lost row of the tombstone index again, without its mark.
-    pub(in crate::replica) fn rewrite_tombstone_row(&mut self, at: KeyRef<'_>) {
+    /// Rewrites a corrupt or lost tombstone index row, without its GC mark.
+    pub(in crate::replica) fn rewrite_tombstone_row(&mut self, key_ref: KeyRef<'_>) {
         let mut batch = Batch::new();
-        tombstone_index::put_unmarked(at, &mut batch);
-        self.vnodes_with_tombstones.insert(at.vnode);
+        tombstone_index::put_unmarked(key_ref, &mut batch);
+        self.vnodes_with_tombstones.insert(key_ref.vnode);
         self.commit_numbered(batch, DurabilityLevel::Written);
     }
 }
 
-/// Decodes the dots of a removal that another node has sent.
-fn removed(entry: &KeyTombstones) -> Result<DotSet, Rejection> {
+/// Decodes the removed dots that another node has sent.
+fn decode_removed_dots(entry: &KeyTombstones) -> Result<DotSet, Rejection> {
     DotSet::decode(&entry.dots)
         .map_err(|e| Rejection::Malformed(format!("cannot decode received tombstones: {e}")))
 }

@@ -13,12 +13,12 @@ use crate::replica::rows::expiry_index;
 use crate::replica::rows::vnode_rows::{self, VnodeDeletion};
 use crate::replica::units::SEEK_UNITS;
 
-/// The data of one vnode that is to be deleted.
+/// The progress of deleting one vnode's data.
 #[derive(Debug)]
 pub(crate) struct CleanupJob {
     pub(crate) vnode: VnodeId,
     records: RecordDeletion,
-    /// The scan of the expiry index. Of the jobs that begin together, one scans it for all.
+    /// The expiry index scan. Among jobs that start together, only one scans, on behalf of all.
     expiries: Option<IndexDeletion>,
     /// The other rows of the vnode.
     rows: VnodeDeletion,
@@ -38,7 +38,7 @@ impl CleanupJob {
             return vec![records];
         }
         if let Some(index) = &self.expiries {
-            return Vec::from_iter(index.prefetch_targets(units));
+            return index.prefetch_targets(units).into_iter().collect();
         }
         self.rows.prefetch_targets(units)
     }
@@ -52,9 +52,9 @@ impl CleanupJob {
         }
     }
 
-    /// Collects the next deletes, for about `units` units. `is_of_vnode` selects the buckets whose
-    /// records to delete, because other keyspaces share the partition. `is_gone` selects the
-    /// vnodes whose expiry index rows to delete.
+    /// Collects the next deletes, doing about `units` units of work. `is_vnode_bucket` selects the
+    /// buckets whose records to delete, because other keyspaces share the partition. `is_removed`
+    /// selects the vnodes whose expiry index rows to delete.
     ///
     /// # Errors
     /// If a read fails, or corrupt data cannot be skipped.
@@ -63,8 +63,8 @@ impl CleanupJob {
         replica: &Replica<W>,
         limits: &Limits,
         units: usize,
-        is_of_vnode: impl Fn(BucketId) -> bool,
-        is_gone: impl Fn(VnodeId) -> bool,
+        is_vnode_bucket: impl Fn(BucketId) -> bool,
+        is_removed: impl Fn(VnodeId) -> bool,
     ) -> Result<CleanupBatch, StorageError> {
         let storage = replica.storage();
         let units = units.max(SEEK_UNITS + 1);
@@ -73,10 +73,10 @@ impl CleanupJob {
         if !self.records.is_done() {
             let points_max = limits.range_delete_rows_min;
             self.records
-                .slice(storage, units, points_max, is_of_vnode, &mut batch)?;
+                .slice(storage, units, points_max, is_vnode_bucket, &mut batch)?;
         } else if let Some(index) = &mut self.expiries {
             let is_obsolete = |row: &[u8], keyspace: &[u8]| {
-                expiry_index::key_of(row, keyspace).is_some_and(|at| is_gone(at.vnode))
+                expiry_index::key_of(row, keyspace).is_some_and(|key_ref| is_removed(key_ref.vnode))
             };
             let is_done = match index.slice(storage, limits, is_obsolete, &mut batch) {
                 Ok(_) => index.is_done(),

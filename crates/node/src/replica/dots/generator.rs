@@ -16,21 +16,21 @@ pub(crate) enum Role {
 /// The actor id of a vnode, and the counters that it has used.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DotGenerator {
-    /// The actor id. The vnode chooses a new one for its first dot after each start (rule R1). If
-    /// it continued an earlier one, a node whose disk was restored from a copy would create dots
-    /// that other nodes already know.
+    /// The actor id, chosen anew for the first dot after each start (rule R1). If an earlier id
+    /// were reused, a node restored from a disk copy would create dots that other nodes already
+    /// know.
     actor: Option<Actor>,
     /// The last counter that was used. It is separate from the clock, because a dot that was
     /// created but never committed leaves a gap in the clock.
     last_counter: u64,
-    /// The role in which this actor has added to the total of a CRDT, if it has.
+    /// The role in which this actor has incremented a CRDT total, if any.
     counted_as: Option<Role>,
-    /// Whether this node may have only an earlier total of this actor, and not its latest one.
+    /// Whether this node's copy of one of this actor's totals may be stale.
     has_old_total: bool,
 }
 
 impl DotGenerator {
-    /// The next dot.
+    /// Allocates the next dot.
     pub(crate) fn next_dot(&mut self, rng: &mut impl RngCore) -> Dot {
         let actor = *self.actor.get_or_insert_with(|| {
             Actor((u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64()))
@@ -40,11 +40,10 @@ impl DotGenerator {
         Dot { actor, counter }
     }
 
-    /// Call this before adding to a total in a CRDT. An actor may add only to its latest
-    /// total (decision 23). If this node may have only an earlier total, this function makes the
-    /// vnode take a new actor id. Otherwise, everything that was counted after the earlier total
-    /// would be lost.
-    pub(crate) fn prepare_to_count(&mut self, role: Role) {
+    /// Call this before incrementing a CRDT total. An actor may only add to its latest total
+    /// (decision 23), or the increments in between would be lost. This switches to a new actor id
+    /// if the local total may be stale.
+    pub(crate) fn prepare_for_increment(&mut self, role: Role) {
         if self.has_old_total || self.counted_as.is_some_and(|before| before != role) {
             *self = DotGenerator::default();
         }
@@ -53,23 +52,23 @@ impl DotGenerator {
 
     /// Records that a lost value was restored to this vnode. If this actor wrote the value, it may
     /// be one of its earlier totals.
-    pub(crate) fn value_restored(&mut self, dot: Dot) {
+    pub(crate) fn on_value_restored(&mut self, dot: Dot) {
         self.has_old_total |= self.counted_as.is_some() && self.actor == Some(dot.actor);
     }
 
     /// Records that a record is corrupt or lost. It may have contained the latest total of this
     /// actor.
-    pub(crate) fn record_lost(&mut self) {
+    pub(crate) fn on_record_lost(&mut self) {
         self.has_old_total |= self.counted_as.is_some();
     }
 
     /// Records that the hints on this node may no longer contain the latest total of this actor.
     /// This happens when a hint is deleted, or when a write is stored only on the primaries.
-    pub(crate) fn hints_outdated(&mut self) {
+    pub(crate) fn mark_hinted_totals_stale(&mut self) {
         self.has_old_total |= self.counted_as == Some(Role::Fallback);
     }
 
-    /// Whether a dot has this actor id. The vnode has then created it since its start.
+    /// Whether this vnode has created the dot since startup, judging by its actor id.
     pub(crate) fn has_created(&self, dot: Dot) -> bool {
         self.actor == Some(dot.actor)
     }
@@ -79,8 +78,12 @@ impl DotGenerator {
         let Some(actor) = self.actor else {
             return false;
         };
-        let live = record.live().iter().map(|s| s.range.dot);
-        let live = live.filter(|d| d.actor == actor).map(|d| d.counter);
+        let live = record
+            .live()
+            .iter()
+            .map(|s| s.range.dot)
+            .filter(|d| d.actor == actor)
+            .map(|d| d.counter);
         let removed = record
             .tombstones()
             .intervals(actor)
@@ -99,32 +102,38 @@ mod tests {
         let mut rng = <rand_chacha::ChaCha12Rng as rand::SeedableRng>::from_seed([0; 32]);
         let mut generator = DotGenerator::default();
         let first = generator.next_dot(&mut rng);
-        // The actor has not counted anything yet, so no earlier total of it can exist.
-        generator.value_restored(first);
-        generator.prepare_to_count(Role::Replica);
-        let mut counts = |generator: &mut DotGenerator, role| {
-            generator.prepare_to_count(role);
+        // The actor has not incremented anything yet, so it cannot have a stale total.
+        generator.on_value_restored(first);
+        generator.prepare_for_increment(Role::Replica);
+        let mut actor_of_increment = |generator: &mut DotGenerator, role| {
+            generator.prepare_for_increment(role);
             generator.next_dot(&mut rng).actor
         };
-        assert_eq!(counts(&mut generator, Role::Replica), first.actor);
-        let stranger = Dot {
+        assert_eq!(
+            actor_of_increment(&mut generator, Role::Replica),
+            first.actor
+        );
+        let foreign_dot = Dot {
             actor: Actor(1),
             counter: 1,
         };
-        generator.value_restored(stranger);
-        generator.hints_outdated();
-        assert_eq!(counts(&mut generator, Role::Replica), first.actor);
-        generator.value_restored(first);
-        let second = counts(&mut generator, Role::Replica);
+        generator.on_value_restored(foreign_dot);
+        generator.mark_hinted_totals_stale();
+        assert_eq!(
+            actor_of_increment(&mut generator, Role::Replica),
+            first.actor
+        );
+        generator.on_value_restored(first);
+        let second = actor_of_increment(&mut generator, Role::Replica);
         assert_ne!(second, first.actor);
-        assert_eq!(counts(&mut generator, Role::Replica), second);
-        let third = counts(&mut generator, Role::Fallback);
+        assert_eq!(actor_of_increment(&mut generator, Role::Replica), second);
+        let third = actor_of_increment(&mut generator, Role::Fallback);
         assert_ne!(third, second);
-        assert_eq!(counts(&mut generator, Role::Fallback), third);
-        generator.hints_outdated();
-        let fourth = counts(&mut generator, Role::Fallback);
+        assert_eq!(actor_of_increment(&mut generator, Role::Fallback), third);
+        generator.mark_hinted_totals_stale();
+        let fourth = actor_of_increment(&mut generator, Role::Fallback);
         assert_ne!(fourth, third);
-        generator.record_lost();
-        assert_ne!(counts(&mut generator, Role::Fallback), fourth);
+        generator.on_record_lost();
+        assert_ne!(actor_of_increment(&mut generator, Role::Fallback), fourth);
     }
 }

@@ -1,10 +1,10 @@
 //! The vector clock of a vnode, in memory and on disk. It is the exact set of write ids (*dots*)
 //! that the vnode has seen, so it may have holes.
 //!
-//! Keys are copied in another order than their dots were created. So the clock of a new vnode has
-//! about as many holes as keys during the copy. It keeps a hole for each value that was replaced
-//! before the copy. Both sets of dots are therefore divided into pages, and no code on the path of
-//! a write copies a whole set. See decision 41.
+//! Keys are not transferred in the order of their dots, so while a new vnode bootstraps, its clock
+//! has about as many holes as keys. One hole remains for each value that was overwritten before the
+//! transfer. The clock and the adopted dots are therefore paged, and the write path never copies a
+//! whole set. See decision 41.
 
 pub(crate) mod generator;
 
@@ -23,15 +23,15 @@ pub(crate) type SeenDots<'a> = Union<&'a PagedDotSet, &'a PagedDotSet>;
 #[derive(Debug)]
 pub(crate) struct VnodeDots {
     id: VnodeId,
-    /// Every dot that was committed here, live or removed. Invariant: the clock contains all live
-    /// dots of this vnode's records. A dot is added in one batch with its record.
+    /// Every dot that was committed here, live or removed. Invariant: it contains all live dots of
+    /// this vnode's records, because a dot is added in the same batch as its record.
     clock: PagedDotSet,
     /// The dots that this vnode has *adopted* from other replicas after a complete exchange (rule
     /// R3). Some are also in the clock. The values of the others were never stored here, so their
     /// absence proves nothing.
     adopted: PagedDotSet,
     generator: DotGenerator,
-    /// How often a key has got other values since the vnode was loaded.
+    /// The number of times that a key's values have changed since the vnode was loaded.
     changes: u64,
 }
 
@@ -68,12 +68,12 @@ impl VnodeDots {
         self
     }
 
-    /// Rebuilds a clock that could not be read completely. `found` contains the dots that were
-    /// found in the vnode's records. All rows have to be written again.
+    /// Rebuilds a partly unreadable clock from the dots `found` in the vnode's records, and marks
+    /// all pages for rewriting.
     pub(crate) fn rebuild(&mut self, found: &PagedDotSet) {
         self.clock.join(&found.to_set());
-        self.clock.change_all();
-        self.adopted.change_all();
+        self.clock.mark_all_changed();
+        self.adopted.mark_all_changed();
     }
 
     /// Adds the rows that have changed to `batch`.
@@ -88,19 +88,17 @@ impl VnodeDots {
         }
     }
 
-    /// Records that the hints on this node may no longer contain the latest totals that this vnode
-    /// has counted.
-    pub(crate) fn hints_outdated(&mut self) {
-        self.generator.hints_outdated();
+    /// Records that the hints on this node may no longer contain this vnode's latest CRDT totals.
+    pub(crate) fn mark_hinted_totals_stale(&mut self) {
+        self.generator.mark_hinted_totals_stale();
     }
 
     /// Records that a record of this vnode is corrupt or lost.
-    pub(crate) fn record_lost(&mut self) {
-        self.generator.record_lost();
+    pub(crate) fn on_record_lost(&mut self) {
+        self.generator.on_record_lost();
     }
 
-    /// The dots whose values this vnode rejects if they arrive again, and the generator of new
-    /// dots.
+    /// Borrows the seen dots and the dot generator at the same time.
     pub(crate) fn seen_and_generator(&mut self) -> (SeenDots<'_>, &mut DotGenerator) {
         (Union(&self.clock, &self.adopted), &mut self.generator)
     }
@@ -125,9 +123,9 @@ impl VnodeDots {
                 self.clock.insert(sibling.range.dot);
             }
         }
-        // Of each tombstone interval, add only the last counter. Only that one is certain to be a
-        // dot of this key. The earlier counters may be dots of other keys whose values have not
-        // arrived here yet. If the clock contained them, this replica would reject these values.
+        // Add only the last counter of each tombstone interval, which is certain to be a dot of
+        // this key. Earlier counters may belong to other keys' values that have yet to arrive, and
+        // this replica would reject those if the clock contained their dots.
         if change.gained_tombstones {
             for (actor, intervals) in incoming.tombstones().iter() {
                 for (_, last) in intervals.iter() {
@@ -140,18 +138,17 @@ impl VnodeDots {
         }
     }
 
-    /// Adds dots to the clock, for values that were restored, and for values that are known to be
-    /// deleted.
+    /// Adds the dots of restored values, or of values known to be deleted, to the clock.
     pub(crate) fn add_to_clock(&mut self, dots: impl Iterator<Item = Dot>) {
         for dot in dots {
-            self.generator.value_restored(dot);
+            self.generator.on_value_restored(dot);
             self.clock.insert(dot);
         }
     }
 
-    /// Adopts the dots that another replica had seen when a complete exchange with it began. From
-    /// now on, this vnode rejects delayed copies of their values. The clock does not get these
-    /// dots, because this vnode never had their values.
+    /// Adopts the dots that another replica had seen at the start of a completed exchange, so that
+    /// this vnode rejects delayed duplicates of their values. They are not added to the clock,
+    /// because this vnode never stored the values.
     pub(crate) fn adopt(&mut self, theirs: &DotSet) {
         for (actor, intervals) in theirs.iter() {
             for (first, last) in intervals.iter() {
@@ -162,12 +159,12 @@ impl VnodeDots {
         }
     }
 
-    /// A key has got other values.
-    pub(crate) fn note_change(&mut self) {
+    /// Records that a key's values have changed.
+    pub(crate) fn increment_change_count(&mut self) {
         self.changes += 1;
     }
 
-    /// How often a key has got other values since the vnode was loaded.
+    /// The number of times that a key's values have changed since the vnode was loaded.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
@@ -177,8 +174,8 @@ impl VnodeDots {
         Union(&self.clock, &self.adopted)
     }
 
-    /// A copy of these dots. It is small, unless the vnode is being copied: the adopted dots close
-    /// the holes of the clock.
+    /// Returns a copy of the seen dots. It is small except during bootstrap, because the adopted
+    /// dots fill the holes in the clock.
     pub(crate) fn copy_of_seen(&self) -> DotSet {
         let mut all = DotSet::new();
         for actor in self.clock.actors().chain(self.adopted.actors()) {

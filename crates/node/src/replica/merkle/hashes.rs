@@ -1,14 +1,13 @@
-//! The inner nodes of a vnode's Merkle tree in memory, and the number of its keys. Each inner node
-//! is the *sum* of its leaf hashes.
+//! The in-memory inner nodes of a vnode's Merkle tree, and its key count. Each inner node is the
+//! *sum* of its leaf hashes.
 //!
-//! The sums are computed from the leaves, in slices. From then on, they follow every change of a
-//! leaf. They are computed again after each scrub, after a leaf was corrupt, and when the vnode has
-//! grown so much that it needs another level of sums. The old sums stay in use meanwhile.
+//! The sums are computed from the leaves in time slices, and then updated incrementally on every
+//! leaf change. They are recomputed after each scrub, after a corrupt leaf is found, and when the
+//! vnode has grown enough to need another tree level. The old sums remain in use meanwhile.
 //!
-//! At a planned stop, the node stores the sums, so that it need not read all leaves after its
-//! start. *Invariant:* stored sums are used only if no commit has followed them. They carry a
-//! random nonce, which the last commit before the stop stores, and the first commit after the start
-//! deletes.
+//! On a clean shutdown, the node stores the sums, so that it need not read all leaves at startup.
+//! *Invariant:* stored sums are used only if no commit has followed them. They carry a random
+//! nonce, which the last commit before shutdown stores and the first commit after startup deletes.
 
 use std::ops::ControlFlow;
 use std::sync::LazyLock;
@@ -23,17 +22,17 @@ use crate::replica::Replica;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::meta;
 
-/// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
-/// 2,048 keys, so the sums take at most 16 bits for each key.
+/// A subtree gets another level of sums once its leaves fill this many slices. By default, that is
+/// 2,048 keys, so the sums take at most 16 bits per key.
 const DETAILED_FROM_SLICES: usize = 4;
 
-/// Whether this is the cluster's own bucket, whose keys are not counted.
-pub(crate) fn is_own_bucket(bucket: BucketId) -> bool {
+/// Whether this is the cluster's internal bucket, whose keys are not counted.
+pub(crate) fn is_internal_bucket(bucket: BucketId) -> bool {
     static OWN: LazyLock<BucketId> = LazyLock::new(|| BucketId::new(CLUSTER_BUCKET, 0));
     bucket.with_generation(0) == *OWN
 }
 
-/// A change of the leaf of one key.
+/// A change to one key's Merkle leaf.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeafChange {
     pub(crate) bucket: BucketId,
@@ -58,34 +57,35 @@ impl LeafChange {
     }
 }
 
-/// The sums of some leaves.
+/// The hash sums and key count of a set of leaves.
 #[derive(Debug, Default)]
 pub(crate) struct TreeHashes {
     pub(crate) tree: Tree,
-    /// How many of the leaves belong to the cluster's own bucket.
+    /// The number of leaves in the cluster's internal bucket.
     own_keys: u64,
 }
 
 impl TreeHashes {
     pub(crate) fn apply(&mut self, change: &LeafChange) {
-        let (at, is_own) = (change.position, is_own_bucket(change.bucket));
+        let position = change.position;
+        let is_internal = is_internal_bucket(change.bucket);
         if let Some(Digest(digest)) = change.before {
-            self.tree.remove(at, leaf(at, &digest));
-            self.own_keys = self.own_keys.saturating_sub(u64::from(is_own));
+            self.tree.remove(position, leaf(position, &digest));
+            self.own_keys = self.own_keys.saturating_sub(u64::from(is_internal));
         }
         if let Some(Digest(digest)) = change.after {
-            self.tree.add(at, leaf(at, &digest));
-            self.own_keys += u64::from(is_own);
+            self.tree.add(position, leaf(position, &digest));
+            self.own_keys += u64::from(is_internal);
         }
     }
 
-    /// The number of keys with a live value, except in the cluster's own bucket.
+    /// The number of keys with a live value, excluding the cluster's internal bucket.
     pub(crate) fn keys(&self) -> u64 {
         self.tree.count().saturating_sub(self.own_keys)
     }
 }
 
-/// Sums that are being computed from rows, in the order of the rows.
+/// Tree hashes that are being computed by a scan in row order.
 #[derive(Debug)]
 pub(crate) struct TreeHashBuilder {
     pub(crate) hashes: TreeHashes,
@@ -94,20 +94,20 @@ pub(crate) struct TreeHashBuilder {
 }
 
 impl TreeHashBuilder {
-    /// Follows a change of a row. If the row was not read yet, the change is read with it.
-    pub(crate) fn follow(&mut self, row: &[u8], change: &LeafChange) {
+    /// Applies a change if the scan has passed its row. Otherwise, the scan will pick it up.
+    pub(crate) fn apply_if_scanned(&mut self, row: &[u8], change: &LeafChange) {
         if self.next.as_deref().is_none_or(|next| row < next) {
             self.hashes.apply(change);
         }
     }
 }
 
-/// The sums of one vnode.
+/// The Merkle tree hashes of one vnode.
 #[derive(Debug, Default)]
 pub(crate) struct VnodeHashes {
     /// `None` until all leaves were read once.
     current: Option<TreeHashes>,
-    /// The sums that will replace these.
+    /// The recomputation that will replace `current`.
     loading: Option<TreeHashBuilder>,
 }
 
@@ -116,17 +116,19 @@ impl VnodeHashes {
         self.current.as_ref()
     }
 
-    /// Computes the sums again, because a leaf may be lost or wrong.
+    /// Starts recomputing the hashes, because a leaf may be lost or wrong.
     pub(crate) fn reload(&mut self, id: VnodeId) {
         self.loading = Some(TreeHashBuilder::of_leaves(id));
     }
 
-    /// Whether the leaves have to be read, in slices of `units`.
+    /// Whether the leaves must be scanned, given a slice size of `units`.
     fn needs_loading(&self, units: usize) -> bool {
-        let has_outgrown = |hashes: &TreeHashes| {
-            hashes.tree.most_keys_without_details() >= 2 * DETAILED_FROM_SLICES * units.max(1)
-        };
-        self.loading.is_some() || self.current.as_ref().is_none_or(has_outgrown)
+        let outgrown_from = 2 * DETAILED_FROM_SLICES * units.max(1);
+        self.loading.is_some()
+            || self
+                .current
+                .as_ref()
+                .is_none_or(|hashes| hashes.tree.most_keys_without_details() >= outgrown_from)
     }
 }
 
@@ -143,13 +145,13 @@ impl TreeHashBuilder {
 }
 
 impl<W> Replica<W> {
-    /// The sums of a vnode, once they are loaded.
+    /// Returns a vnode's tree hashes, if they are loaded.
     pub(crate) fn hashes(&self, id: VnodeId) -> Option<&TreeHashes> {
         self.vnodes.get(&id)?.hashes.current()
     }
 
-    /// Lets the sums of a vnode follow a change of one of its leaves.
-    pub(in crate::replica) fn follow_leaf(
+    /// Updates a vnode's tree hashes for a change to one of its leaves.
+    pub(in crate::replica) fn apply_leaf_change(
         &mut self,
         changed: Leaf<'_>,
         before: Option<Digest>,
@@ -166,12 +168,12 @@ impl<W> Replica<W> {
             current.apply(&change);
         }
         if let Some(loading) = &mut hashes.loading {
-            loading.follow(&changed.row(), &change);
+            loading.apply_if_scanned(&changed.row(), &change);
         }
     }
 
-    /// Whether [`Replica::load_hashes`] has something to do. It leaves a vnode that is being
-    /// scrubbed to the scrub, which has a lower rate.
+    /// Whether [`Replica::load_hashes`] has work to do. A vnode that is being scrubbed is left to
+    /// the scrub, which runs at a lower rate.
     pub(crate) fn needs_hash_load(&self, id: VnodeId, units: usize) -> bool {
         let vnode = self.vnodes.get(&id);
         vnode.is_none_or(|vnode| {
@@ -180,8 +182,8 @@ impl<W> Replica<W> {
         })
     }
 
-    /// The root sum of a vnode. If there is none yet, this reads the next `units` leaves, and
-    /// returns `None` if there are more.
+    /// Returns a vnode's root hash. If the tree is not loaded yet, reads the next `units` leaves,
+    /// and returns `None` if more remain.
     pub(crate) fn load_root(
         &mut self,
         id: VnodeId,
@@ -214,22 +216,24 @@ impl<W> Replica<W> {
             .then(|| self.hash_prefetch_targets(id, units))
     }
 
-    /// Adds the next `units` leaves to the new sums of a vnode. Returns whether there are more.
+    /// Adds the next `units` leaves to the tree that is being loaded. Returns whether more remain.
     pub(crate) fn load_hashes(&mut self, id: VnodeId, units: usize) -> Result<bool, StorageError> {
         let state = &mut self.vnodes.entry(id).or_default().hashes;
         if !state.needs_loading(units) {
             return Ok(false);
         }
-        let loading = state.loading.take();
-        let mut loading = loading.unwrap_or_else(|| TreeHashBuilder::of_leaves(id));
+        let mut loading = state
+            .loading
+            .take()
+            .unwrap_or_else(|| TreeHashBuilder::of_leaves(id));
         let bounds = leaves::of_vnode(id).resumed_at(loading.next.take().as_deref());
-        let mut left = units.max(1);
-        let add = |row: &[u8], digest: &[u8]| {
-            if left == 0 {
+        let mut remaining = units.max(1);
+        let visited = leaves::visit(&*self.storage, &bounds, |row, digest| {
+            if remaining == 0 {
                 loading.next = Some(row.to_vec());
                 return ControlFlow::Break(());
             }
-            left -= 1;
+            remaining -= 1;
             if let Some(Leaf { at, position }) = Leaf::parse(row) {
                 loading.hashes.apply(&LeafChange {
                     bucket: at.bucket,
@@ -239,9 +243,9 @@ impl<W> Replica<W> {
                 });
             }
             ControlFlow::Continue(())
-        };
-        if let Err(error) = leaves::visit(&*self.storage, &bounds, add) {
-            // It is unknown which leaves were added. So start again with the next call.
+        });
+        if let Err(error) = visited {
+            // It is unknown which leaves were added, so the next call starts over.
             state.reload(id);
             return if self.repair_leaf(id, &error) {
                 Ok(true)
@@ -259,14 +263,14 @@ impl<W> Replica<W> {
         Ok(false)
     }
 
-    /// Stores the sums of these vnodes. No commit may follow until the next start.
+    /// Persists the tree hashes of these vnodes. No commit may follow until the next start.
     pub(crate) fn store_hashes(&mut self, vnodes: &[VnodeId]) {
         if self.disk_failure().is_some() || self.is_full() {
             return;
         }
         let nonce: [u8; 16] = self.rng.random();
         for id in vnodes {
-            // Sums that are being computed again may be wrong.
+            // Skip trees that are being recomputed, because they may be wrong.
             let state = self.vnodes.get(id).map(|vnode| &vnode.hashes);
             let Some(VnodeHashes {
                 current: Some(hashes),
@@ -285,8 +289,8 @@ impl<W> Replica<W> {
         self.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
-    /// Loads the sums that were stored for these vnodes, if they are valid. Call this before any
-    /// other commit. Sums that cannot be read are computed from the leaves later.
+    /// Loads the persisted tree hashes of these vnodes, if they are valid. Call this before any
+    /// other commit. Unreadable trees are recomputed from their leaves later.
     pub(crate) fn load_stored_hashes(&mut self, vnodes: &[VnodeId]) {
         let nonce = meta::hashes_nonce(self.storage());
         if matches!(nonce, Ok(None)) {

@@ -1,4 +1,4 @@
-//! The Merkle trees of the vnodes, and the sizes that their scrub measures.
+//! The vnodes' Merkle trees, and the partition sizes that the scrub measures.
 
 pub(crate) mod hashes;
 pub(crate) mod roots;

@@ -31,24 +31,26 @@ impl RootHashJob {
         self.vnodes.iter().copied().flatten()
     }
 
-    /// The rows that the next slice reads: leaves of one tree, and the clocks that are not loaded
-    /// yet.
+    /// The rows that the next slice reads: the leaves of one tree, and any unloaded dot clocks.
     pub(crate) fn prefetch_targets<W>(
         &self,
         now: Time,
         replica: &Replica<W>,
         units: usize,
     ) -> Vec<PrefetchTarget> {
-        let rest = self.vnodes[self.roots.len()..].iter().flatten();
-        let leaves = rest
+        let remaining = self.vnodes[self.roots.len()..].iter().flatten();
+        let mut targets: Vec<PrefetchTarget> = remaining
             .clone()
-            .find_map(|vnode| replica.root_prefetch_targets(*vnode, units));
-        let clocks = rest
             .filter(|vnode| replica.dots(**vnode).is_none())
-            .map(|vnode| dot_pages::prefetch_targets(*vnode, units));
-        clocks
-            .chain(leaves.filter(|_| now < self.load_until))
-            .collect()
+            .map(|vnode| dot_pages::prefetch_targets(*vnode, units))
+            .collect();
+        if now < self.load_until {
+            let leaves = remaining
+                .clone()
+                .find_map(|vnode| replica.root_prefetch_targets(*vnode, units));
+            targets.extend(leaves);
+        }
+        targets
     }
 
     /// Loads at most `units` units of one tree. Returns `None` if the job is not finished.
@@ -59,13 +61,15 @@ impl RootHashJob {
         units: usize,
     ) -> Option<ReplicaReply> {
         while let Some(vnode) = self.vnodes.get(self.roots.len()) {
-            // This also fails if the vnode's dot clock is corrupt. Such a vnode has no root to
-            // return.
+            // A vnode with a corrupt dot clock is unreadable too, and has no root to return.
             let readable = vnode.filter(|vnode| replica.vnode(*vnode).is_ok());
             let is_loaded = readable.is_some_and(|vnode| replica.hashes(vnode).is_some());
-            let Some(vnode) = readable.filter(|_| is_loaded || now < self.load_until) else {
-                self.roots.push(None);
-                continue;
+            let vnode = match readable {
+                Some(vnode) if is_loaded || now < self.load_until => vnode,
+                _ => {
+                    self.roots.push(None);
+                    continue;
+                }
             };
             match replica.load_root(vnode, units) {
                 Ok(root) => self.roots.extend(root.map(|sum| Some(sum.0))),

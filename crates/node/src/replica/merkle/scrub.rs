@@ -1,5 +1,5 @@
-//! The replica's side of the scrub (`repair::scrub`): the sums that the leaves of a vnode should
-//! have, computed from its records. They follow the writes that happen during the scrub.
+//! The replica's side of the scrub (`repair::scrub`): computes a vnode's expected Merkle tree from
+//! its records, and keeps it up to date with concurrent writes.
 
 use quorate_causal::Digest;
 use quorate_merkle::Range;
@@ -11,7 +11,7 @@ use crate::replica::merkle::sizes::{self, PartitionSize};
 use crate::replica::rows::{KeyRef, records};
 
 impl<W> Replica<W> {
-    /// Begins to add up the records of a vnode.
+    /// Starts computing a vnode's tree hashes from its records.
     pub(crate) fn begin_scrub(&mut self, id: VnodeId) {
         self.vnode_state(id).record_hashes = Some(TreeHashBuilder {
             hashes: TreeHashes::default(),
@@ -35,9 +35,9 @@ impl<W> Replica<W> {
             .as_deref()
     }
 
-    /// Adds the leaves that the records before `next` should have. After the last record, the sums
-    /// of the stored leaves are computed again.
-    pub(crate) fn add_scrubbed(
+    /// Adds the expected leaves of the records before `next`. After the last record, starts
+    /// recomputing the tree from the stored leaves.
+    pub(crate) fn add_scrubbed_leaves(
         &mut self,
         id: VnodeId,
         leaves: &[LeafChange],
@@ -47,37 +47,37 @@ impl<W> Replica<W> {
         if next.is_none() {
             vnode.hashes.reload(id);
         }
-        if let Some(running) = &mut vnode.record_hashes {
-            leaves.iter().for_each(|leaf| running.hashes.apply(leaf));
-            running.next = next;
+        if let Some(builder) = &mut vnode.record_hashes {
+            for leaf in leaves {
+                builder.hashes.apply(leaf);
+            }
+            builder.next = next;
         }
     }
 
-    /// Tells a scrub of the vnode that the live values of a record have changed.
-    pub(in crate::replica) fn note_for_scrub(
+    /// Updates a running scrub after a record's live values have changed.
+    pub(in crate::replica) fn update_scrub_hashes(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         before: Option<Digest>,
         after: Option<Digest>,
     ) {
-        if let Some(hashes) = &mut self.vnode_state(at.vnode).record_hashes {
-            let change = LeafChange::new(at.bucket, at.key, before, after);
-            hashes.follow(&at.row(), &change);
+        if let Some(hashes) = &mut self.vnode_state(key_ref.vnode).record_hashes {
+            let change = LeafChange::new(key_ref.bucket, key_ref.key, before, after);
+            hashes.apply_if_scanned(&key_ref.row(), &change);
         }
     }
 
-    /// The ranges in which the sums of the leaves differ from those of the records. `None` if one
-    /// of the sums is unknown.
+    /// Returns the ranges in which the tree of the stored leaves differs from the tree of the
+    /// records, or `None` if either tree is unavailable.
     pub(crate) fn scrub_differences(&self, id: VnodeId) -> Option<Vec<Range>> {
         let vnode = self.vnodes.get(&id)?;
-        let (leaves, records) = (
-            vnode.hashes.current()?,
-            &vnode.record_hashes.as_ref()?.hashes,
-        );
+        let leaves = vnode.hashes.current()?;
+        let records = &vnode.record_hashes.as_ref()?.hashes;
         Some(Range::ALL.differing(&leaves.tree.children(), &records.tree.children()))
     }
 
-    /// Ends the scrub of a vnode, which has found this size.
+    /// Ends a vnode's scrub, and records the size that it measured.
     pub(crate) fn finish_scrub(&mut self, id: VnodeId, size: &PartitionSize) {
         self.cancel_scrub(id);
         self.vnode_state(id).size = Some(size.summary());

@@ -1,8 +1,7 @@
 //! Detects oversized partitions and key groups (Cassandra's wide partitions), for `quorate status`.
 //!
-//! A partition cannot be divided, and neither can a group of keys. So an operator must learn of a
-//! partition that has become much larger than the others. The scrub adds up the sizes, because it
-//! reads all records anyway.
+//! Neither partitions nor key groups can be split, so operators need to know when one grows much
+//! larger than the others. The scrub measures the sizes, because it reads all records anyway.
 
 use quorate_protocol::{BucketId, VnodeId};
 
@@ -10,7 +9,7 @@ use quorate_protocol::{BucketId, VnodeId};
 /// always has a counter.
 const COUNTERS: usize = 64;
 
-/// The size of a partition, as its last scrub found it.
+/// The size of a partition, as measured by its last scrub.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionSize {
     /// The bytes of its keys and live values.
@@ -31,7 +30,7 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    /// The least size that the group can have, in bytes.
+    /// A lower bound for the group's size, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes - self.error
     }
@@ -40,7 +39,7 @@ impl Counter {
 impl PartitionSize {
     /// Adds a record. `group` is the group of its key if its bucket has groups.
     ///
-    /// This is the algorithm Space-Saving (Metwally, Agrawal, El Abbadi: "Efficient Computation of
+    /// Uses the Space-Saving algorithm (Metwally, Agrawal, El Abbadi: "Efficient Computation of
     /// Frequent and Top-k Elements in Data Streams", 2005), with bytes as weights.
     pub(crate) fn add(&mut self, bucket: BucketId, group: Option<&str>, bytes: u64) {
         self.bytes += bytes;
@@ -55,8 +54,8 @@ impl PartitionSize {
         if self.counters.len() == COUNTERS {
             let counters = self.counters.iter().enumerate();
             let smallest = counters.min_by_key(|(_, counter)| counter.bytes);
-            let at = smallest.map_or(0, |(at, _)| at);
-            error = self.counters.swap_remove(at).bytes;
+            let index = smallest.map_or(0, |(index, _)| index);
+            error = self.counters.swap_remove(index).bytes;
         }
         self.counters.push(Counter {
             bucket,
@@ -66,7 +65,7 @@ impl PartitionSize {
         });
     }
 
-    /// The same size, with only the largest group.
+    /// Returns a copy that retains only the largest group.
     pub(crate) fn summary(&self) -> PartitionSize {
         PartitionSize {
             bytes: self.bytes,

@@ -1,11 +1,10 @@
 //! The leaves of this replica's Merkle trees. Every commit updates them, and they are read in
 //! slices.
 //!
-//! Each record with a live value has a leaf. It is stored as a small entry, sorted by the hash of
-//! the key. The entry contains the digest of the record's live write ids (dots) and their expiry
-//! times, and is written in one batch with the record. The digest also covers which values lack
-//! their data. The sums above the leaves are kept in memory (`hashes`). Tombstones are not part of
-//! the tree (rule R14).
+//! Each record with a live value has a leaf: a small row, sorted by key hash, that is written in
+//! the same batch as the record. It holds a digest of the record's live dots, their expiry times,
+//! and which values have had their data stripped. The inner nodes are kept in memory (`hashes`).
+//! Tombstones are not part of the tree (rule R14).
 
 use std::ops::ControlFlow;
 
@@ -27,8 +26,8 @@ use crate::replica::rows::{KeyRef, unreadable};
 use crate::replica::units::{SEEK_UNITS, rejected};
 
 impl<W> Replica<W> {
-    /// The entry of a key in the tree, if there is one. A corrupt entry counts as missing. Then the
-    /// sums in memory are computed again, because they may be wrong.
+    /// Returns a key's leaf digest, if any. A corrupt leaf counts as missing, and triggers a
+    /// recomputation of the in-memory tree, which may be wrong.
     pub(in crate::replica) fn leaf_of(
         &mut self,
         id: VnodeId,
@@ -44,10 +43,9 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Handles an error from reading the entries of a vnode. If an entry is corrupt, this writes it
-    /// again from its record. Returns whether it did. Then the caller may continue to read. If the
-    /// record is missing or corrupt too, this marks the key as corrupt, and the other replicas
-    /// repair both.
+    /// Handles an error from a leaf scan by rewriting the corrupt leaf from its record. Returns
+    /// true if it did, in which case the caller may continue reading. If the record is missing or
+    /// corrupt too, marks the key as corrupt, so that other replicas repair both.
     pub(crate) fn repair_leaf(&mut self, id: VnodeId, error: &StorageError) -> bool {
         let StorageError::Corrupt { key: row, .. } = error else {
             return false;
@@ -55,16 +53,16 @@ impl<W> Replica<W> {
         let Some(KeyRef { bucket, key, .. }) = Leaf::parse(row).map(|found| found.at) else {
             return false;
         };
-        // Storage may name the last readable entry instead of the corrupt one.
-        let is_entry_corrupt = leaves::is_corrupt(self.storage(), row);
-        if !is_entry_corrupt || self.is_corrupt(id, bucket, key) != Ok(false) {
+        // The error may name the last readable leaf instead of the corrupt one.
+        let is_leaf_corrupt = leaves::is_corrupt(self.storage(), row);
+        if !is_leaf_corrupt || self.is_corrupt(id, bucket, key) != Ok(false) {
             return false;
         }
         let Ok(record) = self.load_record(id, bucket, key) else {
             return false;
         };
         if RecordIndexInfo::of(&record).digest().is_none() {
-            // The key had an entry, so its record must have had live values.
+            // The key had a leaf, so its record must have had live values.
             let key = Bytes::copy_from_slice(key);
             self.mark_corrupt(id, bucket, &key, CorruptionKind::LostRecord);
             return false;
@@ -79,7 +77,7 @@ impl<W> Replica<W> {
         is_repaired
     }
 
-    /// Replaces the entry of a key.
+    /// Replaces a key's leaf, both in `batch` and in the in-memory tree.
     pub(in crate::replica) fn put_leaf(
         &mut self,
         id: VnodeId,
@@ -90,13 +88,17 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) {
         let changed = Leaf::of(KeyRef::new(id, bucket, key));
-        self.follow_leaf(changed, before, after);
+        self.apply_leaf_change(changed, before, after);
         leaves::put(changed, after, batch);
     }
 
-    /// Returns the root sum of a vnode once its tree is loaded. If the sender asked for the dots
-    /// that the vnode has seen, the reply contains them as of the same moment.
-    pub(crate) fn root(&mut self, request: &RootRequest, units: usize) -> Option<ReplicaReply> {
+    /// Returns a vnode's root hash once its tree is loaded. If requested, the reply also contains
+    /// the vnode's seen dots as of the same moment.
+    pub(crate) fn root_reply(
+        &mut self,
+        request: &RootRequest,
+        units: usize,
+    ) -> Option<ReplicaReply> {
         let sum = match self.load_root(request.vnode, units) {
             Ok(None) => return None,
             Ok(Some(sum)) => sum,
@@ -111,7 +113,7 @@ impl<W> Replica<W> {
                 .acceptor_row(request.vnode)
                 .cloned()
                 .unwrap_or_default();
-            row.accepted = row.accepted.unless_known(known);
+            row.accepted = row.accepted.clone_unless_known(known);
             Box::new(AcceptorReport {
                 row,
                 is_intact: self.is_intact(request.vnode) == Ok(true)
@@ -122,13 +124,14 @@ impl<W> Replica<W> {
         Some(ReplicaReply::Maintenance(Box::new(root)))
     }
 
-    /// The sums of a range's parts, if they are in memory and it has too many keys to list.
+    /// Returns the hashes of a range's children, if they are in memory and the range has too many
+    /// keys to list.
     fn cached_hashes(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
         let (keys, hashes) = self.hashes(id)?.tree.hashes_in(range)?;
         (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(hashes))
     }
 
-    /// An estimate of the leaves that a replica of this vnode reads for the parts of a range.
+    /// Estimates how many leaves a replica of this vnode must read to hash a range's children.
     pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
         match self.hashes(id) {
             Some(TreeHashes { tree, .. }) if tree.hashes_in(range).is_none() => {
@@ -147,13 +150,13 @@ fn to_wire(hashes: Vec<(u8, HashSum)>) -> Vec<(u8, u128)> {
         .collect()
 }
 
-/// A job that reads the contents of ranges for another replica.
+/// A job that summarizes Merkle tree ranges for another replica.
 #[derive(Debug)]
 pub(crate) struct RangeHashJob {
     vnode: VnodeId,
     /// The ranges that are still to be read, in reverse order: the next one is last.
     rest: Vec<Range>,
-    /// Where to continue in that range. `found` has what was read of it so far.
+    /// The resume position in the current range. `found` holds its partial result.
     from: Option<Vec<u8>>,
     found: RangeAccumulator,
     done: Vec<RangeSummary>,
@@ -171,10 +174,11 @@ impl RangeHashJob {
     }
 
     /// # Errors
-    /// A rejection, if no correct replica would send this request.
+    /// Rejects a malformed request.
     pub(crate) fn new(request: &TreeRangesRequest) -> Result<Self, Rejection> {
-        let ranges = request.ranges.iter();
-        let ranges: Option<Vec<Range>> = ranges
+        let ranges: Option<Vec<Range>> = request
+            .ranges
+            .iter()
             .map(|(first, depth)| Range::new(*first, *depth))
             .rev()
             .collect();
@@ -200,15 +204,16 @@ impl RangeHashJob {
     ) -> Vec<PrefetchTarget> {
         let mut from = self.from.as_deref();
         let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
-        let wanted = ranges.filter_map(|range| {
-            let bounds = leaves::in_range(self.vnode, *range).resumed_at(from.take());
-            let is_read = replica.cached_hashes(self.vnode, *range).is_none();
-            is_read.then(|| leaves::prefetch_targets(bounds, units))
-        });
-        wanted.collect()
+        ranges
+            .filter_map(|range| {
+                let bounds = leaves::in_range(self.vnode, *range).resumed_at(from.take());
+                let needs_scan = replica.cached_hashes(self.vnode, *range).is_none();
+                needs_scan.then(|| leaves::prefetch_targets(bounds, units))
+            })
+            .collect()
     }
 
-    /// Continues for about `units` entries. Returns the reply when the job is done.
+    /// Reads about `units` more leaves. Returns the reply when the job is done.
     pub(crate) fn slice<W>(
         &mut self,
         replica: &mut Replica<W>,
@@ -222,58 +227,64 @@ impl RangeHashJob {
             };
             units -= SEEK_UNITS;
             if let Some(hashes) = replica.cached_hashes(self.vnode, range) {
-                (self.from, self.found) = (None, RangeAccumulator::Keys(Vec::new()));
+                self.from = None;
+                self.found = RangeAccumulator::Keys(Vec::new());
                 self.finish(RangeSummary::Hashes(hashes));
                 continue;
             }
             let from = self.from.take();
             let bounds = leaves::in_range(self.vnode, range).resumed_at(from.as_deref());
-            let (found, mut rest) = (&mut self.found, None);
+            let found = &mut self.found;
+            let mut resume_at = None;
             let visited = leaves::visit(replica.storage(), &bounds, |row, digest| {
                 if units == 0 {
-                    rest = Some(row.to_vec());
+                    resume_at = Some(row.to_vec());
                     return ControlFlow::Break(());
                 }
                 units -= 1;
-                found.take(range, row, digest);
+                found.add_leaf(range, row, digest);
                 ControlFlow::Continue(())
             });
             if let Err(error) = visited {
                 if !replica.repair_leaf(self.vnode, &error) {
                     return Some(rejected(unreadable(&error)));
                 }
-                // The entries found in this range are incomplete. Start the range again.
+                // The partial result is missing leaves, so restart the range.
                 self.found = RangeAccumulator::Keys(Vec::new());
                 continue;
             }
-            if rest.is_some() {
-                self.from = rest;
+            if resume_at.is_some() {
+                self.from = resume_at;
                 return None;
             }
-            let part = match std::mem::replace(&mut self.found, RangeAccumulator::Keys(Vec::new()))
-            {
-                RangeAccumulator::Keys(keys) => RangeSummary::Keys(keys),
-                RangeAccumulator::Hashes(adder) => RangeSummary::Hashes(to_wire(adder.finish())),
-            };
-            self.finish(part);
+            let summary =
+                match std::mem::replace(&mut self.found, RangeAccumulator::Keys(Vec::new())) {
+                    RangeAccumulator::Keys(keys) => RangeSummary::Keys(keys),
+                    RangeAccumulator::Hashes(hasher) => {
+                        RangeSummary::Hashes(to_wire(hasher.finish()))
+                    }
+                };
+            self.finish(summary);
         }
         None
     }
 
-    fn finish(&mut self, part: RangeSummary) {
-        self.done.push(part);
+    fn finish(&mut self, summary: RangeSummary) {
+        self.done.push(summary);
         self.rest.pop();
     }
 }
 
 impl RangeAccumulator {
-    pub(crate) fn take(&mut self, range: Range, row: &[u8], digest: &[u8]) {
+    pub(crate) fn add_leaf(&mut self, range: Range, row: &[u8], digest: &[u8]) {
         let (Some(found), Ok(digest)) = (Leaf::parse(row), digest.try_into()) else {
             return;
         };
-        let (at, KeyRef { bucket, key, .. }) = (found.position, found.at);
+        let KeyRef { bucket, key, .. } = found.at;
         match self {
-            RangeAccumulator::Hashes(adder) => adder.add(at, leaf(at, &digest)),
+            RangeAccumulator::Hashes(hasher) => {
+                hasher.add(found.position, leaf(found.position, &digest))
+            }
             RangeAccumulator::Keys(keys) => {
                 keys.push(KeyDigest {
                     bucket,
@@ -281,22 +292,21 @@ impl RangeAccumulator {
                     digest,
                 });
                 if keys.len() > RANGE_KEYS_MAX && range.first() < range.last() {
-                    *self = RangeAccumulator::Hashes(hashes(range, keys));
+                    *self = RangeAccumulator::Hashes(hash_keys(range, keys));
                 }
             }
         }
     }
 }
 
-/// The sums of a range's parts, computed from all its keys. The keys are in ascending order of
-/// their positions.
-fn hashes(range: Range, keys: &[KeyDigest]) -> RangeHasher {
-    let mut adder = RangeHasher::new(range);
+/// Hashes a range's children from all of its keys, which must be sorted by position.
+fn hash_keys(range: Range, keys: &[KeyDigest]) -> RangeHasher {
+    let mut hasher = RangeHasher::new(range);
     for key in keys {
-        let at = position(&key.bucket.0, &key.key);
-        adder.add(at, leaf(at, &key.digest));
+        let key_position = position(&key.bucket.0, &key.key);
+        hasher.add(key_position, leaf(key_position, &key.digest));
     }
-    adder
+    hasher
 }
 
 /// The differences between two replicas.
@@ -304,35 +314,45 @@ fn hashes(range: Range, keys: &[KeyDigest]) -> RangeHasher {
 pub(crate) struct TreeDiff {
     /// Ranges to compare in more detail.
     pub(crate) ranges: Vec<Range>,
-    /// Keys whose entries differ.
+    /// Keys whose leaves differ.
     pub(crate) keys: Vec<(BucketId, Bytes)>,
 }
 
 impl TreeDiff {
     /// Adds the differences in one range.
-    pub(crate) fn note(&mut self, range: Range, mine: &RangeSummary, theirs: &RangeSummary) {
-        if let (RangeSummary::Keys(mine), RangeSummary::Keys(theirs)) = (mine, theirs) {
-            let (mine, theirs) = (sorted(mine), sorted(theirs));
-            let lacking = |of: &[&KeyDigest], among: &[&KeyDigest]| {
-                let lacks = |k: &&&KeyDigest| among.binary_search(k).is_err();
-                let keys = of.iter().filter(lacks);
-                keys.map(|k| (k.bucket, k.key.clone())).collect::<Vec<_>>()
-            };
-            let mut keys = lacking(&mine, &theirs);
-            keys.extend(lacking(&theirs, &mine));
+    pub(crate) fn add_differences(
+        &mut self,
+        range: Range,
+        local: &RangeSummary,
+        remote: &RangeSummary,
+    ) {
+        if let (RangeSummary::Keys(local), RangeSummary::Keys(remote)) = (local, remote) {
+            let local = sorted(local);
+            let remote = sorted(remote);
+            let mut keys = keys_missing_from(&remote, &local);
+            keys.extend(keys_missing_from(&local, &remote));
             keys.sort();
             keys.dedup();
             self.keys.extend(keys);
             return;
         }
         if range.first() == range.last() {
-            // Ignore it. For a single position, a correct replica always sends the keys and never
-            // the sums.
+            // For a single position, a correct replica always sends keys, so ignore the hashes.
             return;
         }
-        let (mine, theirs) = (hashes_of(range, mine), hashes_of(range, theirs));
-        self.ranges.extend(range.differing(&mine, &theirs));
+        let local = child_hashes(range, local);
+        let remote = child_hashes(range, remote);
+        self.ranges.extend(range.differing(&local, &remote));
     }
+}
+
+/// Returns the keys of the `candidates` that are not in the sorted slice `known`.
+fn keys_missing_from(known: &[&KeyDigest], candidates: &[&KeyDigest]) -> Vec<(BucketId, Bytes)> {
+    candidates
+        .iter()
+        .filter(|candidate| known.binary_search(candidate).is_err())
+        .map(|missing| (missing.bucket, missing.key.clone()))
+        .collect()
 }
 
 fn sorted(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
@@ -341,8 +361,8 @@ fn sorted(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
     keys
 }
 
-fn hashes_of(range: Range, part: &RangeSummary) -> Vec<(u8, HashSum)> {
-    match part {
+fn child_hashes(range: Range, summary: &RangeSummary) -> Vec<(u8, HashSum)> {
+    match summary {
         RangeSummary::Hashes(hashes) => hashes
             .iter()
             .map(|(part, sum)| (*part, HashSum(*sum)))
@@ -351,7 +371,7 @@ fn hashes_of(range: Range, part: &RangeSummary) -> Vec<(u8, HashSum)> {
             let mut keys = keys.clone();
             keys.retain(|k| range.contains(position(&k.bucket.0, &k.key)));
             keys.sort_by_key(|k| position(&k.bucket.0, &k.key));
-            hashes(range, &keys).finish()
+            hash_keys(range, &keys).finish()
         }
     }
 }

@@ -8,7 +8,7 @@ use quorate_protocol::Rejection;
 use crate::replica::Replica;
 use crate::replica::rows::{KeyRef, records, snapshots};
 
-/// A cached record counts as being written for this long after a merge, in milliseconds.
+/// A cached record counts as recently written for this long after a merge, in milliseconds.
 const RECENT_MERGE_MS: u64 = 1000;
 
 /// The replies to read-only commands, computed from a cached record before any replica is queried.
@@ -16,32 +16,32 @@ const RECENT_MERGE_MS: u64 = 1000;
 #[derive(Debug)]
 pub(crate) struct SpeculativeReplies {
     pub(crate) digest: Digest,
-    /// The encoded replies, or the rejection if they exceed the limit of the request.
+    /// The encoded replies, or a rejection if they exceed the request's size limit.
     pub(crate) result: Result<Bytes, Rejection>,
 }
 
 impl<W> Replica<W> {
-    /// Like [`records::get_encoded`], and caches a large record.
-    pub(super) fn read_through_cache(&mut self, at: KeyRef<'_>) -> Result<Bytes, Rejection> {
-        let row = at.row();
+    /// Like [`records::get_encoded`], but also caches a large record.
+    pub(super) fn read_through_cache(&mut self, key_ref: KeyRef<'_>) -> Result<Bytes, Rejection> {
+        let row = key_ref.row();
         let stored = records::get_bytes(self.storage(), &row)?.unwrap_or_default();
         let loaded = self.take_or_decode(&row, &stored)?;
         if !snapshots::is_head(&stored) {
             return Ok(stored);
         }
         let encoded = self.count_as_read(loaded.record.encode());
-        self.record_cache.insert(at, loaded);
+        self.record_cache.insert(key_ref, loaded);
         Ok(encoded)
     }
 
     /// Runs read-only commands on a cached record, which may be outdated or not yet durable.
     /// `bytes_max` is the size limit of a value, and `check_size` checks the size of the replies.
     ///
-    /// `None` if the key is not cached or not of this kind, or if the replies are larger than the
-    /// record. A waiting read then holds the record instead.
+    /// Returns `None` if the key is not cached or has a different kind, or if the replies are
+    /// larger than the record. The pending read then holds the record instead.
     pub(crate) fn speculate(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         rules: &dyn ValueSemantics,
         commands: &[KeyCommand],
         bytes_max: usize,
@@ -50,9 +50,11 @@ impl<W> Replica<W> {
         if self.record_cache.is_empty() {
             return None;
         }
-        let mut loaded = self.record_cache.take(&at.row())?;
-        let (record, large) = (&*loaded.record, loaded.large.as_mut()?);
-        let (digest, now_ms) = (large.info.digest()?, self.wall_clock.now_ms);
+        let mut loaded = self.record_cache.take(&key_ref.row())?;
+        let record = &*loaded.record;
+        let large = loaded.large.as_mut()?;
+        let digest = large.info.digest()?;
+        let now_ms = self.wall_clock.now_ms;
         let indexed = large
             .index
             .run_reads(rules, record, commands, now_ms, bytes_max);
@@ -62,7 +64,7 @@ impl<W> Replica<W> {
             .or_else(|| rules.run_reads(record, commands, now_ms, bytes_max).ok())?;
         let record_bytes = snapshots::total_bytes(&large.head)
             + 2 * Reply::BYTES * (record.live().len() + commands.len());
-        self.record_cache.insert(at, loaded);
+        self.record_cache.insert(key_ref, loaded);
         let reply_bytes = replies.iter().map(Reply::size).sum();
         let result = match check_size(reply_bytes) {
             Ok(()) if reply_bytes > record_bytes => return None,
@@ -72,14 +74,14 @@ impl<W> Replica<W> {
     }
 
     /// Returns the digest of a cached record, which may be outdated.
-    pub(crate) fn cached_digest(&self, at: KeyRef<'_>) -> Option<Digest> {
-        self.record_cache.peek(&at.row())?.info.digest()
+    pub(crate) fn cached_digest(&self, key_ref: KeyRef<'_>) -> Option<Digest> {
+        self.record_cache.peek(&key_ref.row())?.info.digest()
     }
 
     /// Whether a key has a cached large record into which a write was merged recently.
-    pub(crate) fn is_large_and_changing(&self, at: KeyRef<'_>) -> bool {
+    pub(crate) fn is_large_and_changing(&self, key_ref: KeyRef<'_>) -> bool {
         !self.record_cache.is_empty()
-            && self.record_cache.peek(&at.row()).is_some_and(|large| {
+            && self.record_cache.peek(&key_ref.row()).is_some_and(|large| {
                 large.merged_ms.abs_diff(self.wall_clock.now_ms) < RECENT_MERGE_MS
             })
     }

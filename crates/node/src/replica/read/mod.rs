@@ -1,5 +1,5 @@
-//! Reads of clients: single keys, and range scans for listings. Also the rows to prefetch for a
-//! key, and the bulk reads of maintenance.
+//! Client reads (single keys, and range scans for listings), the rows to prefetch for a key, and
+//! bulk reads for maintenance.
 
 pub(crate) mod bulk;
 pub(crate) mod cached;
@@ -36,21 +36,20 @@ fn checksum(encoded: &[u8]) -> u128 {
 }
 
 impl<W> Replica<W> {
-    /// Replies to a read. Returns the reply if the record's last commit is on disk. Otherwise,
-    /// [`Replica::advance`] passes the reply on later.
+    /// Replies to a read. Returns the reply immediately if the record's last commit is on disk.
+    /// Otherwise, [`Replica::advance`] releases it later.
     ///
-    /// Suppose that the replica did not wait. A client reads a new value that is not on disk yet,
-    /// and deletes it. Then this replica loses power. It loses the new value, and also the
-    /// tombstone of the older value that the new one had replaced. So the older value comes back.
-    /// See decision 7.
+    /// Without this wait, a client could read and delete a value that is not on disk yet. If the
+    /// replica then lost power, it would lose both that value and the tombstone of the older value
+    /// that it replaced, resurrecting the older value. See decision 7.
     pub(crate) fn reply_to_read(
         &mut self,
         read: &ReadRequest,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
         let reply = self.read_reply(read);
-        let at = KeyRef::new(read.vnode, read.bucket, &read.key).row();
-        self.reply_when_record_written(read.bucket, &at, reply, waiter)
+        let row = KeyRef::new(read.vnode, read.bucket, &read.key).row();
+        self.reply_when_record_written(read.bucket, &row, reply, waiter)
     }
 
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,
@@ -81,8 +80,8 @@ impl<W> Replica<W> {
 
     /// Returns this replica's record of a key, which may not be durable yet. `None` if it is
     /// absent or unreadable.
-    pub(crate) fn local_copy(&mut self, at: KeyRef<'_>) -> Option<LocalCopy> {
-        let encoded = self.read_through_cache(at).ok()?;
+    pub(crate) fn local_copy(&mut self, key_ref: KeyRef<'_>) -> Option<LocalCopy> {
+        let encoded = self.read_through_cache(key_ref).ok()?;
         if encoded.is_empty() {
             return None;
         }
@@ -94,23 +93,24 @@ impl<W> Replica<W> {
 
     /// The stored record, or only its digest.
     fn stored_reply(&mut self, read: &ReadRequest, digest_only: bool) -> ReplicaReply {
-        let at = KeyRef::new(read.vnode, read.bucket, &read.key);
+        let key_ref = KeyRef::new(read.vnode, read.bucket, &read.key);
         let reply = if digest_only {
-            records::digest(self.storage(), at).map(|Digest(digest)| ReplicaReply::Digest(digest))
+            records::digest(self.storage(), key_ref)
+                .map(|Digest(digest)| ReplicaReply::Digest(digest))
         } else {
-            self.read_through_cache(at).map(ReplicaReply::Record)
+            self.read_through_cache(key_ref).map(ReplicaReply::Record)
         };
         reply.unwrap_or_else(ReplicaReply::Rejected)
     }
 
     /// The rows that a read or a merge of these keys looks up.
-    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl KeyIterator<'a>) -> Vec<Row> {
+    pub(crate) fn rows_for_keys<'a>(&self, vnode: VnodeId, keys: impl KeyIterator<'a>) -> Vec<Row> {
         let mut rows = Vec::new();
         for (bucket, key) in keys {
-            let at = KeyRef::new(vnode, bucket, key);
-            rows.extend(prefetch::record(at));
+            let key_ref = KeyRef::new(vnode, bucket, key);
+            rows.extend(prefetch::record(key_ref));
             if self.residual(vnode).is_some() {
-                rows.push(residual::row_of(at));
+                rows.push(residual::row_of(key_ref));
             }
         }
         rows
@@ -123,7 +123,7 @@ impl<W> Replica<W> {
         keys: impl KeyIterator<'a>,
     ) -> Vec<Row> {
         let keys: Vec<_> = keys.into_iter().collect();
-        let mut rows = self.rows_of(vnode, keys.iter().copied());
+        let mut rows = self.rows_for_keys(vnode, keys.iter().copied());
         for (bucket, key) in keys {
             rows.push(prefetch::leaf(KeyRef::new(vnode, bucket, key)));
         }

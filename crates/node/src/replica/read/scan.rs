@@ -1,21 +1,21 @@
 //! The range scan of one replica for a listing. It returns the keys of some partitions, in byte
 //! order or in reverse.
 //!
-//! Partitions are ranges of a hash, so the keys of a page are spread over all partitions. The scan
-//! does not know in advance how many keys of the page each partition has. So it reads somewhat more
-//! than an equal share from each partition. If a partition has more keys than were read, the result
-//! as a whole is complete only up to the last key that was read there: the scan's *horizon*. The
-//! scan drops entries beyond the horizon, and reads later partitions only up to it.
+//! Partitions are hash ranges, so the keys of a page are spread over all partitions. Their
+//! distribution is not known in advance, so the scan reads somewhat more than an equal share from
+//! each partition. If a partition has more keys than were read, the overall result is complete only
+//! up to the last key read there: the scan's *horizon*. The scan drops entries beyond the horizon,
+//! and reads later partitions only up to it.
 //!
-//! A group is a range of keys in one partition. So a share is extended to the first key of the next
+//! A group is a key range within one partition, so a share is extended to the first key of the next
 //! group. Otherwise a page would end within the first large group.
 //!
-//! A scan of a single partition does not read ahead. It skips the ranges that earlier scans have
-//! found to be empty (see `empty_ranges`).
+//! A single-partition scan does not read ahead. It skips the ranges that earlier scans found empty
+//! (see `empty_ranges`).
 //!
-//! *Invariant:* if a scan is for a single partition or for a bucket with groups, its result has the
-//! state of each partition at one moment. So if a partition changes between two slices, the result
-//! ends where the first one ended.
+//! *Invariant:* a scan of a single partition, or of a bucket with groups, returns a point-in-time
+//! view of each partition. If a partition changes between two slices, the result ends where the
+//! first slice ended.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -35,12 +35,14 @@ use crate::kinds::rules_of;
 use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
 use crate::replica::rows::records::{self, BucketRecordRange};
-use crate::replica::rows::{Bounds, KeyRef, decode, prefetch, snapshots, unreadable};
+use crate::replica::rows::{
+    Bounds, KeyRef, decode, prefetch, record_decode_error, snapshots, unreadable,
+};
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, rejected};
 
-/// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
-/// drops the second half of its entries, and moves its horizon down to the last entry that is left.
-/// So a page of very long keys is shorter than the client asked for.
+/// The maximum size of a scan's entries, in bytes. A multi-partition scan that exceeds it drops the
+/// second half of its entries, and moves its horizon to the last remaining one. A page of very long
+/// keys can therefore be shorter than requested.
 const BYTES_MAX: usize = LIST_VALUE_BYTES_MAX;
 
 /// A scan becomes background work when its entries have this size, in bytes.
@@ -49,22 +51,22 @@ const BULK_BYTES_MIN: usize = BYTES_MAX / 4;
 /// The bytes that an entry takes in addition to its key and its record.
 const ENTRY_BYTES: usize = 48;
 
-/// How many records without a value a scan of a single partition passes at most. The page then ends
-/// early, so that one request does not take too long.
+/// The maximum number of records without a value that a single-partition scan skips. The page then
+/// ends early, which bounds the request's duration.
 const PASSED_MAX: usize = 20_000;
 
-/// So many items of a record count as one more record for [`PASSED_MAX`]. Otherwise a replica that
-/// sends only digests would read a thousand large sets for a page that has room for three.
+/// This many items of a record count as one additional record towards [`PASSED_MAX`]. Otherwise a
+/// replica that sends only digests would read a thousand large sets for a page with room for three.
 const PASSED_ITEMS: usize = 16;
 
-/// A scan extends no further shares once it has read this many times its limit. Otherwise each
-/// partition might read a whole page that the next one displaces.
+/// A scan stops extending shares once it has read this many times its limit. Otherwise each
+/// partition might read a whole page, only for the next one to displace it.
 const EXTENDED_PAGES_MAX: usize = 12;
 
-/// The digest of a key that shows no value.
+/// The digest of a key without a visible value.
 pub(crate) const NO_VALUE: u64 = 0;
 
-/// The blocks that scans for up to this number of keys read stay in the cache of the database.
+/// Scans with a limit of at most this many keys populate the storage engine's block cache.
 const HOT_KEYS_MAX: usize = 1_000;
 
 /// How many partitions are prefetched for the first slice.
@@ -73,9 +75,9 @@ const PREFETCHED_FIRST: usize = 8;
 /// The keys that a listing covers, and their order.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRange {
-    /// Only this key and greater ones.
+    /// The inclusive lower bound.
     pub(crate) from: Bytes,
-    /// Only keys less than this one. `None` if there is no upper bound.
+    /// The exclusive upper bound, if any.
     pub(crate) to: Option<Bytes>,
     /// Whether the greatest key comes first.
     pub(crate) reverse: bool,
@@ -99,12 +101,12 @@ impl KeyRange {
         *key >= *self.from && self.to.as_ref().is_none_or(|to| *key < **to)
     }
 
-    /// Compares two keys by their places in the listing.
+    /// Compares two keys in listing order.
     pub(crate) fn order(&self, a: &[u8], b: &[u8]) -> Ordering {
         if self.reverse { b.cmp(a) } else { a.cmp(b) }
     }
 
-    /// The part after this key, in the order of the listing.
+    /// Returns the subrange after `key`, in listing order.
     pub(crate) fn after(self, key: &[u8]) -> KeyRange {
         if self.reverse && self.to.as_ref().is_none_or(|to| *key < **to) {
             KeyRange {
@@ -121,7 +123,7 @@ impl KeyRange {
         }
     }
 
-    /// The part before this key, in the order of the listing.
+    /// Returns the subrange before `key`, in listing order.
     fn before(self, key: &[u8]) -> KeyRange {
         if self.reverse {
             KeyRange {
@@ -136,12 +138,12 @@ impl KeyRange {
         }
     }
 
-    /// The rows of these keys among the records of a bucket.
+    /// Returns the storage bounds of this range within a bucket.
     fn rows(&self, bucket: &BucketRecordRange) -> Bounds {
         bucket.bounds(&self.from, self.to.as_deref())
     }
 
-    /// The part that ends with this key, in the order of the listing.
+    /// Returns the subrange up to and including `key`, in listing order.
     pub(crate) fn up_to(self, key: &[u8]) -> KeyRange {
         if self.reverse && *key > *self.from {
             KeyRange {
@@ -174,13 +176,13 @@ pub(crate) struct ScanJob {
     limit: usize,
     /// Whether to return the records.
     records: bool,
-    /// The keys whose records are returned even if they show no value.
+    /// The keys whose records are returned even if they have no visible value.
     listed: BTreeSet<Bytes>,
-    /// Whether the scan is for a single partition. Its entries are found in order.
+    /// Whether the scan covers a single partition, and so finds its entries in order.
     is_single: bool,
     /// Whether it returns the records of one partition without an upper bound.
     is_backup: bool,
-    /// Whether each partition must be read at one moment, because a batch may change it.
+    /// Whether each partition needs a point-in-time view, because an atomic batch may change it.
     is_atomic: bool,
     /// The size at which a scan of a single partition ends, in bytes.
     bytes_max: usize,
@@ -192,15 +194,15 @@ pub(crate) struct ScanJob {
     /// The entries found so far. Those beyond the horizon are dropped before the reply.
     found: Vec<ScanEntry>,
     bytes: usize,
-    /// The number of all entries so far, including dropped ones.
+    /// The number of entries read so far, including dropped ones.
     keys_read: usize,
-    /// `found` is complete up to this key. `None` if no partition was cut off so far.
+    /// `found` is complete up to this key. `None` if no partition has been truncated yet.
     horizon: Option<Bytes>,
     /// How many further partitions the next slice may begin, because they were prefetched. `None`
     /// if nothing was prefetched for it.
     prefetched: Option<usize>,
-    /// How many partitions to prefetch for the next slice. It is twice as many as the last slice
-    /// has begun, because a slice ends after few partitions if their records are large.
+    /// How many partitions to prefetch for the next slice: twice as many as the last slice started,
+    /// because a slice covers only a few partitions if their records are large.
     to_prefetch: usize,
 }
 
@@ -218,8 +220,8 @@ struct PartitionBudget {
 }
 
 impl PartitionBudget {
-    /// Counts a record with this weight. Returns whether the share is used up.
-    fn take(&mut self, key: &[u8], is_listed: bool, weight: usize) -> bool {
+    /// Charges a record of the given weight to the budget. Returns whether it is exhausted.
+    fn consume(&mut self, key: &[u8], is_listed: bool, weight: usize) -> bool {
         if is_listed && let Some(group) = &self.last_group {
             self.extension -= 1;
             return self.extension == 0 || !key.starts_with(group.as_bytes());
@@ -239,10 +241,9 @@ struct Cursor {
     partition: Partition,
     /// The keys that are still to be read.
     range: KeyRange,
-    /// The rest of the partition's share.
+    /// The partition's remaining budget.
     left: PartitionBudget,
-    /// The last key that was read, and the number of changes of the vnode then. `None` before the
-    /// first pause.
+    /// The last key read, and the vnode's change count at that time. `None` before the first pause.
     paused: Option<(Bytes, Option<u64>)>,
 }
 
@@ -250,8 +251,8 @@ struct Cursor {
 enum StopReason {
     /// The partition has used up its share, or the reply is full.
     Truncate,
-    /// The scan continues later, because the slice has done enough work, or behind a range without
-    /// values.
+    /// The scan resumes later, because the slice has done enough work or a cached empty range
+    /// follows.
     Pause,
 }
 
@@ -262,8 +263,11 @@ pub(crate) fn partitions(bits: &[u8]) -> impl Iterator<Item = Partition> + '_ {
 }
 
 /// A bitmap with the bits of these partitions set.
-pub(crate) fn bits(partitions: impl Iterator<Item = Partition>, of: u16) -> Bytes {
-    let mut bits = vec![0; usize::from(of).div_ceil(8)];
+pub(crate) fn partition_bitmap(
+    partitions: impl Iterator<Item = Partition>,
+    partition_count: u16,
+) -> Bytes {
+    let mut bits = vec![0; usize::from(partition_count).div_ceil(8)];
     for Partition(p) in partitions {
         bits[usize::from(p / 8)] |= 1 << (p % 8);
     }
@@ -271,22 +275,22 @@ pub(crate) fn bits(partitions: impl Iterator<Item = Partition>, of: u16) -> Byte
 }
 
 impl ScanJob {
-    /// Creates a scan under a layout with `partitions_all` partitions.
+    /// Creates a scan for a layout with `partition_count` partitions.
     ///
     /// # Errors
-    /// A rejection, if no correct coordinator would send this scan.
+    /// Rejects a malformed request.
     pub(crate) fn new(
         scan: &ScanRequest,
-        partitions_all: u16,
+        partition_count: u16,
         grouping: KeyGrouping,
     ) -> Result<Self, Rejection> {
-        let bound = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
+        let has_valid_length = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
             || scan.limit > LIST_KEYS_MAX
-            || !bound(&scan.from)
-            || !scan.to.as_ref().is_none_or(bound)
+            || !has_valid_length(&scan.from)
+            || !scan.to.as_ref().is_none_or(has_valid_length)
             || scan.listed.len() > LIST_KEYS_MAX as usize
-            || !scan.listed.iter().all(bound)
+            || !scan.listed.iter().all(has_valid_length)
         {
             return Err(Rejection::Malformed(
                 "invalid scan: limit out of range or bound too long".to_owned(),
@@ -295,14 +299,14 @@ impl ScanJob {
         let limit = scan.limit as usize;
         let mut rest: Vec<Partition> = partitions(&scan.partitions).collect();
         rest.reverse();
-        // Keys are distributed randomly over the partitions. So the scan reads half as much again
-        // as an equal share, and a few keys more for small pages. With 256 partitions, even the one
-        // with the lowest horizon then covers about its share of the page.
+        // Keys are distributed randomly over the partitions, so read 1.5 times an equal share, plus
+        // a few keys for small pages. With 256 partitions, even the one with the lowest horizon
+        // then covers about its share of the page.
         let is_single = rest.len() == 1;
         let keys = if is_single {
             limit
         } else {
-            limit * 3 / (2 * usize::from(partitions_all)) + 4
+            limit * 3 / (2 * usize::from(partition_count)) + 4
         };
         Ok(ScanJob {
             keyspace: scan.keyspace,
@@ -348,8 +352,8 @@ impl ScanJob {
         self.is_single && !self.is_backup
     }
 
-    /// Continues for about `units` records, and at least one. Returns the reply when the scan is
-    /// done. Expired values are skipped.
+    /// Scans about `units` more records, and at least one, skipping expired values. Returns the
+    /// reply when the scan is done.
     pub(crate) fn slice<W>(
         &mut self,
         replica: &mut Replica<W>,
@@ -357,7 +361,8 @@ impl ScanJob {
     ) -> Option<ReplicaReply> {
         self.end_if_changed(replica);
         let mut units = units.max(SEEK_UNITS + 1);
-        let (prefetched, rest_before) = (self.prefetched.take(), self.rest.len());
+        let prefetched = self.prefetched.take();
+        let rest_before = self.rest.len();
         while units > SEEK_UNITS {
             let begun = rest_before - self.rest.len();
             if self.reading.is_none() && !self.rest.is_empty() && prefetched == Some(begun) {
@@ -370,7 +375,7 @@ impl ScanJob {
             match self.read(replica, &mut cursor, &mut units) {
                 Ok(true) => {
                     self.reading = Some(cursor);
-                    // The scan may continue beyond an empty range, and so beyond the cached rows.
+                    // The scan may jump over an empty range, and so leave the prefetched rows.
                     if prefetched.is_some() {
                         break;
                     }
@@ -385,7 +390,7 @@ impl ScanJob {
         None
     }
 
-    /// The rows that the next slice reads. That slice begins no other partitions.
+    /// Returns the rows that the next slice reads, and limits that slice to their partitions.
     pub(crate) fn prefetch_targets<W>(
         &mut self,
         replica: &Replica<W>,
@@ -393,51 +398,59 @@ impl ScanJob {
     ) -> Vec<PrefetchTarget> {
         let count = self.to_prefetch.min(units.div_ceil(SEEK_UNITS));
         self.prefetched = Some(count);
-        let next = self.rest.iter().rev().take(count);
-        let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
-        let (rules, now_ms, mut wanted) = (self.rules, replica.wall_clock.now_ms, Vec::new());
+        let next: Vec<Cursor> = self
+            .rest
+            .iter()
+            .rev()
+            .take(count)
+            .map(|partition| self.cursor_of(*partition))
+            .collect();
+        let rules = self.rules;
+        let now_ms = replica.wall_clock.now_ms;
+        let mut targets = Vec::new();
         for cursor in self.reading.iter().chain(&next) {
             let bucket = BucketRecordRange::new(cursor.partition, self.bucket);
             let range = self.range_of(cursor);
             let rows = replica
                 .empty_ranges
                 .skip(range.rows(&bucket), range.reverse);
-            let (mut left, mut units) = (cursor.left.clone(), units.max(1));
+            let mut budget = cursor.left.clone();
+            let mut units = units.max(1);
             let vnode = self.vnode(cursor.partition);
-            let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
-                more.extend(prefetch::snapshot(at, record));
-                // A head does not show whether its key is listed, so the scan may go further.
+            let visitor = move |row: &[u8], record: &[u8], extra_rows: &mut Vec<_>| {
+                extra_rows.extend(prefetch::snapshot(row, record));
+                // A head does not reveal whether its key is listed, so the scan may go further.
                 let is_listed = !snapshots::is_head(record)
                     && Record::has_values(record)
                     && rules
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
                 units = units.saturating_sub(cost(record));
-                if left.take(bucket.key_of(at), is_listed, 1) || units == 0 {
+                if budget.consume(bucket.key_of(row), is_listed, 1) || units == 0 {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
                 }
             };
-            wanted.push(records::prefetch_targets(rows, range.reverse, guide));
+            targets.push(records::prefetch_targets(rows, range.reverse, visitor));
             let listed = self
                 .listed
                 .iter()
                 .filter(|key| self.is_single && range.contains(key));
             let rows =
                 listed.flat_map(|key| prefetch::record(KeyRef::new(vnode, self.bucket, key)));
-            wanted.extend(rows.map(PrefetchTarget::Row));
+            targets.extend(rows.map(PrefetchTarget::Row));
         }
-        wanted
+        targets
     }
 
     /// Ends the scan of a partition if its vnode has changed since the last slice. Otherwise the
-    /// result could have only a part of a batch.
+    /// result could contain only part of an atomic batch.
     fn end_if_changed<W>(&mut self, replica: &Replica<W>) {
         if let Some(cursor) = &self.reading
             && let Some((last, changes)) = &cursor.paused
             && self.is_atomic
-            && *changes != replica.changes_of(self.vnode(cursor.partition))
+            && *changes != replica.change_count(self.vnode(cursor.partition))
         {
             // A full reply may have moved the horizon before this key.
             let horizons = self.horizon.take().into_iter().chain([last.clone()]);
@@ -459,7 +472,7 @@ impl ScanJob {
         reading.or_else(|| self.rest.pop().map(|partition| self.cursor_of(partition)))
     }
 
-    /// The beginning of a partition.
+    /// Returns a cursor at the start of a partition.
     fn cursor_of(&self, partition: Partition) -> Cursor {
         Cursor {
             partition,
@@ -477,7 +490,7 @@ impl ScanJob {
         }
     }
 
-    /// Continues in one partition. Returns whether there may be more to read in it.
+    /// Continues the scan of one partition. Returns whether it may have more to read.
     fn read<W>(
         &mut self,
         replica: &mut Replica<W>,
@@ -485,7 +498,7 @@ impl ScanJob {
         units: &mut usize,
     ) -> Result<bool, Rejection> {
         let vnode = self.vnode(cursor.partition);
-        let changes = replica.changes_of(vnode);
+        let changes = replica.change_count(vnode);
         let Replica {
             storage,
             empty_ranges,
@@ -497,8 +510,10 @@ impl ScanJob {
         let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = TombstoneRun::default();
-        let (mut entries, mut found_empty) = (Vec::new(), Vec::new());
-        let (mut failure, mut stop) = (None, None);
+        let mut entries = Vec::new();
+        let mut found_empty = Vec::new();
+        let mut failure = None;
+        let mut stop = None;
         let visitor = |row: &[u8], stored: &[u8]| {
             let record = &*match snapshots::resolve(&**storage, row, stored) {
                 Ok(record) => record,
@@ -509,22 +524,23 @@ impl ScanJob {
             };
             let key = bucket.key_of(row);
             let weight = if self.is_single {
-                1 + Record::count_of(record) / PASSED_ITEMS
+                1 + Record::decode_value_count(record) / PASSED_ITEMS
             } else {
                 1
             };
             *units = units.saturating_sub(cost(stored));
-            let (mut reason, mut is_listed) = (None, false);
+            let mut reason = None;
+            let mut is_listed = false;
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
                 match self.rules.digest(record, wall_clock.now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         is_listed = true;
-                        entries.push(self.add(key, digest, record));
+                        entries.push(self.make_entry(key, digest, record));
                     }
                     Err(error) => {
-                        failure = Some(records::decode_error(row, error));
+                        failure = Some(record_decode_error(row, error));
                         return ControlFlow::Break(());
                     }
                 }
@@ -535,7 +551,7 @@ impl ScanJob {
                 run.records += 1;
             }
             let is_full = self.is_single && self.bytes >= self.bytes_max;
-            if cursor.left.take(key, is_listed, weight) || is_full {
+            if cursor.left.consume(key, is_listed, weight) || is_full {
                 reason = Some(StopReason::Truncate);
             } else if *units == 0 || self.bytes > BYTES_MAX {
                 reason = Some(StopReason::Pause);
@@ -556,17 +572,17 @@ impl ScanJob {
             return Err(unreadable(&error));
         }
         let last = stop.as_ref().map(|(_, key)| key);
-        let passed = match last {
+        let scanned = match last {
             Some(last) => range.clone().up_to(last),
             None => range.clone(),
         };
-        self.add_listed(&**storage, &bucket, &passed, &mut entries)?;
+        self.add_listed(&**storage, &bucket, &scanned, &mut entries)?;
         for entry in &entries {
-            // A replica notices corruption before it sends a record.
+            // Detect corruption before sending the record.
             decode(&entry.record)?;
         }
         self.found.extend(entries);
-        found_empty.extend(run.end(&passed, None));
+        found_empty.extend(run.end(&scanned, None));
         for found in found_empty {
             if let Bounds { from, to: Some(to) } = found.rows(&bucket) {
                 empty_ranges.insert(from, to);
@@ -589,45 +605,45 @@ impl ScanJob {
             }
         };
         if self.bytes > BYTES_MAX && !self.is_single {
-            self.keep(self.found.len().div_ceil(2));
+            self.truncate_entries(self.found.len().div_ceil(2));
         } else if cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit {
-            self.keep(self.limit);
+            self.truncate_entries(self.limit);
         }
         Ok(is_paused)
     }
 
-    /// Counts a key for the reply, and returns its entry.
-    fn add(&mut self, key: &[u8], digest: Digest, record: &[u8]) -> ScanEntry {
+    /// Builds a key's entry, and counts it towards the reply's limits.
+    fn make_entry(&mut self, key: &[u8], digest: Digest, record: &[u8]) -> ScanEntry {
         let record = if self.records {
             Bytes::copy_from_slice(record)
         } else {
             Bytes::new()
         };
         self.listed.remove(key);
-        self.bytes += size(key, &record);
+        self.bytes += entry_bytes(key, &record);
         self.keys_read += 1;
         if self.keys_read > EXTENDED_PAGES_MAX * self.limit {
             self.share.extension = 0;
         }
         ScanEntry {
             key: Bytes::copy_from_slice(key),
-            digest: first_half(digest),
+            digest: digest_prefix(digest),
             record,
         }
     }
 
-    /// Adds the records of the listed keys that show no value to `entries`. `passed` is the range
-    /// that was just read.
+    /// Appends the records of `listed` keys that have no visible value to `entries`. `scanned` is
+    /// the range that was just read.
     fn add_listed(
         &mut self,
         storage: &dyn Storage,
         bucket: &BucketRecordRange,
-        passed: &KeyRange,
+        scanned: &KeyRange,
         entries: &mut Vec<ScanEntry>,
     ) -> Result<(), Rejection> {
-        for key in self.listed.iter().filter(|key| passed.contains(key)) {
+        for key in self.listed.iter().filter(|key| scanned.contains(key)) {
             if let Some(record) = bucket.get(storage, key)? {
-                self.bytes += size(key, &record);
+                self.bytes += entry_bytes(key, &record);
                 entries.push(ScanEntry {
                     key: key.clone(),
                     digest: NO_VALUE,
@@ -638,27 +654,32 @@ impl ScanJob {
         Ok(())
     }
 
-    /// Drops the entries beyond the horizon, and all but the first `most` of the rest.
-    fn keep(&mut self, most: usize) {
+    /// Drops the entries beyond the horizon, and keeps at most `count_max` of the others.
+    fn truncate_entries(&mut self, count_max: usize) {
         let range = &self.range;
         if !self.is_single || !self.listed.is_empty() {
             self.found
                 .sort_unstable_by(|a, b| range.order(&a.key, &b.key));
         }
         if let Some(horizon) = &self.horizon {
-            let is_within = |e: &ScanEntry| range.order(&e.key, horizon).is_le();
-            let within = self.found.partition_point(is_within);
+            let within = self
+                .found
+                .partition_point(|entry| range.order(&entry.key, horizon).is_le());
             self.found.truncate(within);
         }
-        if self.found.len() > most {
-            self.found.truncate(most);
+        if self.found.len() > count_max {
+            self.found.truncate(count_max);
             self.horizon = self.found.last().map(|e| e.key.clone());
         }
-        self.bytes = self.found.iter().map(|e| size(&e.key, &e.record)).sum();
+        self.bytes = self
+            .found
+            .iter()
+            .map(|e| entry_bytes(&e.key, &e.record))
+            .sum();
     }
 
     fn finish(&mut self) -> ScanPage {
-        self.keep(self.limit);
+        self.truncate_entries(self.limit);
         ScanPage {
             entries: std::mem::take(&mut self.found),
             upto: self.horizon.take(),
@@ -666,18 +687,17 @@ impl ScanJob {
     }
 }
 
-/// The records without values that a scan has passed since the last record with one.
+/// The run of consecutive records without values at the scan's current position.
 #[derive(Default)]
 struct TombstoneRun {
     records: usize,
-    /// The key of the last record with a value. `None` if the scan has met none yet.
+    /// The key of the last record with a value, if the scan has seen one.
     after: Option<Bytes>,
 }
 
 impl TombstoneRun {
-    /// Ends the run, because the next record has a value, or because the scan stops. `range` is
-    /// what the scan has covered. Returns the part of it that the run covers, if the run is long
-    /// enough to be remembered.
+    /// Ends the run, because the next record has a value or the scan stops. Returns the part of the
+    /// scanned `range` that the run covers, if the run is long enough to cache.
     fn end(&mut self, range: &KeyRange, next: Option<&[u8]>) -> Option<KeyRange> {
         let after = std::mem::replace(&mut self.after, next.map(Bytes::copy_from_slice));
         if std::mem::take(&mut self.records) < RECORDS_MIN {
@@ -694,13 +714,13 @@ impl TombstoneRun {
     }
 }
 
-/// How much of a reply an entry fills, in bytes.
-fn size(key: &[u8], record: &[u8]) -> usize {
+/// The size of an entry in a reply, in bytes.
+fn entry_bytes(key: &[u8], record: &[u8]) -> usize {
     key.len() + page_bytes(record) + ENTRY_BYTES
 }
 
 /// The part of a digest that a scan returns: its first 8 bytes.
-pub(crate) fn first_half(Digest(bytes): Digest) -> u64 {
+pub(crate) fn digest_prefix(Digest(bytes): Digest) -> u64 {
     let (first, _) = bytes.split_first_chunk().expect("a digest has 16 bytes");
     u64::from_be_bytes(*first)
 }

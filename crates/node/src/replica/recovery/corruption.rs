@@ -1,8 +1,8 @@
 //! The quarantine for keys whose record is corrupt or lost on this replica. Until such a key is
-//! repaired, this replica replies to no reads of it, and does not vote on its values (rule R18).
+//! repaired, this replica neither serves reads of it nor votes on its values (rule R18).
 //!
-//! A damaged file may contain millions of keys. So the marks are only on disk. While a replica has
-//! any, each read of a key also looks for its mark.
+//! A damaged file may contain millions of keys, so the marks are kept only on disk. While any
+//! exist, every read also looks up its key's mark.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -14,7 +14,7 @@ use crate::replica::rows::corrupt_marks::{Corruption, CorruptionKind};
 use crate::replica::rows::{KeyRef, OwnedKey, corrupt_marks, records, unreadable};
 
 impl<W> Replica<W> {
-    /// How many keys are marked as corrupt or lost. The number may be too high, but never too low.
+    /// Returns an upper bound for the number of keys that are marked as corrupt or lost.
     pub(crate) fn corrupt_key_count(&self) -> u64 {
         self.corrupt_keys
     }
@@ -27,7 +27,7 @@ impl<W> Replica<W> {
     /// Whether a key's record is corrupt or lost.
     ///
     /// # Errors
-    /// A rejection, if the disk cannot be read.
+    /// Fails if the disk cannot be read.
     pub(crate) fn is_corrupt(
         &self,
         vnode: VnodeId,
@@ -37,8 +37,8 @@ impl<W> Replica<W> {
         if self.corrupt_keys == 0 {
             return Ok(false);
         }
-        let at = KeyRef::new(vnode, bucket, key);
-        corrupt_marks::contains(self.storage(), at).map_err(|e| unreadable(&e))
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        corrupt_marks::contains(self.storage(), key_ref).map_err(|e| unreadable(&e))
     }
 
     /// Rejects a scan if the record of a key in its range is corrupt or lost.
@@ -46,14 +46,16 @@ impl<W> Replica<W> {
         if self.corrupt_keys == 0 {
             return Ok(());
         }
-        if corrupt_marks::any_in(self.storage(), vnode, scan).map_err(|e| unreadable(&e))? {
+        if corrupt_marks::any_in_scan_range(self.storage(), vnode, scan)
+            .map_err(|e| unreadable(&e))?
+        {
             return Err(Rejection::Corrupt("repair in progress".to_owned()));
         }
         Ok(())
     }
 
-    /// At most `count` corrupt keys, beginning after `last`. The scan wraps around at the end.
-    /// None if the disk cannot be read.
+    /// Returns up to `count` corrupt keys after `last`, wrapping around at the end. The result is
+    /// empty if the disk cannot be read.
     pub(crate) fn next_corrupt_keys(
         &mut self,
         last: Option<&OwnedKey>,
@@ -64,13 +66,14 @@ impl<W> Replica<W> {
             return Vec::new();
         };
         if rows.len() < count {
-            // These are all. The count was too high if marks were deleted with their vnode.
+            // The scan found all marks, so correct the count, which is too high if marks were
+            // deleted with their vnode.
             self.corrupt_keys = rows.len() as u64;
         }
         rows.into_iter().flatten().collect()
     }
 
-    /// Records that a key is corrupt. Returns whether that is new.
+    /// Marks a key as corrupt. Returns whether it was newly marked.
     pub(crate) fn mark_corrupt(
         &mut self,
         vnode: VnodeId,
@@ -89,7 +92,7 @@ impl<W> Replica<W> {
             kind,
         });
         if let Some(dots) = self.dots_mut(vnode) {
-            dots.record_lost();
+            dots.on_record_lost();
         }
         let mut batch = Batch::new();
         corrupt_marks::put(KeyRef::new(vnode, bucket, key), &mut batch);
@@ -97,19 +100,19 @@ impl<W> Replica<W> {
         true
     }
 
-    /// Repairs a corrupt record: merges what the other replicas have with what can be read here.
+    /// Repairs a corrupt record by merging the other replicas' data with whatever is readable here.
     ///
-    /// This must not overwrite the local record, because it may contain an acknowledged write that
-    /// the other replicas lack. If the record was lost, its key accepts writes even before the
-    /// repair. Such a write may arrive after the other replicas have sent their records. If the
-    /// record exists but is corrupt, its key accepts only the overwrites that read just its header.
+    /// The local record must not be overwritten, because it may contain an acknowledged write that
+    /// the other replicas lack. A key with a lost record accepts writes before the repair, even
+    /// after the other replicas have sent their records. A key with a corrupt record accepts only
+    /// overwrites that read just its header.
     ///
-    /// If the local record is an old one, it may show a value that the others have removed. The
-    /// next exchange finds that, and starts a missing-value check (rule R3).
+    /// A stale local record may contain a value that the others have removed. The next exchange
+    /// detects that, and starts a missing-value check (rule R3).
     ///
     /// # Errors
-    /// A rejection, if the disk is full or cannot be read just now. The key then stays recorded as
-    /// corrupt, and nothing is changed.
+    /// Fails if the disk is full or temporarily unreadable. Nothing changes, and the key remains
+    /// marked as corrupt.
     pub(crate) fn repair_record(
         &mut self,
         vnode: VnodeId,
@@ -119,43 +122,43 @@ impl<W> Replica<W> {
     ) -> Result<(), Rejection> {
         self.reserve_repair_space(bucket, key, theirs)?;
         self.vnode(vnode)?;
-        let at = KeyRef::new(vnode, bucket, key);
-        let known = match records::get(self.storage(), at) {
-            Err(Rejection::Corrupt(_)) => records::salvage(self.storage(), at)?,
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        let known = match records::get(self.storage(), key_ref) {
+            Err(Rejection::Corrupt(_)) => records::salvage(self.storage(), key_ref)?,
             stored => stored?,
         };
         let mut record = known.clone();
-        let removed = self.already_removed(at, theirs)?;
+        let removed = self.dots_with_residual_tombstones(key_ref, theirs)?;
         record.merge(&Record::from_parts(Vec::new(), removed));
         record.merge(theirs);
         let mut batch = Batch::new();
         self.rewrite_record(vnode, bucket, key, &known, &record, &mut batch)?;
         let live = record.live().iter().map(|s| s.range.dot);
-        let returned = live.filter(|dot| known.find(*dot).is_none());
-        self.vnode(vnode)?.add_to_clock(returned);
+        let restored = live.filter(|dot| known.find(*dot).is_none());
+        self.vnode(vnode)?.add_to_clock(restored);
         self.put_dots(vnode, &mut batch);
         self.unmark_corrupt(vnode, bucket, key, &mut batch);
-        let row = Bytes::from(at.row());
-        self.note_removals(&row, theirs);
+        let row = Bytes::from(key_ref.row());
+        self.check_removal_watch(&row, theirs);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        self.note_unwritten(row);
+        self.mark_row_unwritten(row);
         Ok(())
     }
 
     /// Deletes the mark and the index rows of a corrupt key whose bucket was dropped. The bucket
-    /// purge misses them if the record is lost. After an error, the key stays marked on disk.
-    pub(crate) fn forget_corrupt_key(&mut self, at: &OwnedKey) {
-        let (vnode, bucket, key) = at;
-        let (mut batch, gone) = (Batch::new(), Record::new());
-        let removed = self.rewrite_record(*vnode, *bucket, key, &gone, &gone, &mut batch);
+    /// purge misses them if the record is lost. On error, the key remains marked on disk.
+    pub(crate) fn forget_corrupt_key(&mut self, owned_key: &OwnedKey) {
+        let (vnode, bucket, key) = owned_key;
+        let mut batch = Batch::new();
+        let empty = Record::new();
+        let removed = self.rewrite_record(*vnode, *bucket, key, &empty, &empty, &mut batch);
         if removed.is_ok() {
             self.unmark_corrupt(*vnode, *bucket, key, &mut batch);
             let _ = self.commit(batch);
         }
     }
 
-    /// Deletes the note that a key is corrupt, because its record is repaired or its bucket was
-    /// dropped.
+    /// Deletes a key's corruption mark, because its record was repaired or its bucket was dropped.
     fn unmark_corrupt(&mut self, vnode: VnodeId, bucket: BucketId, key: &Bytes, batch: &mut Batch) {
         if self.is_corrupt(vnode, bucket, key) == Ok(true) {
             self.corrupt_keys -= 1;

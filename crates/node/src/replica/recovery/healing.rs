@@ -1,7 +1,7 @@
 //! The replica's side of anti-entropy and repair. It returns and merges records, and votes on
 //! whether missing values were deleted.
 //!
-//! *Invariant (R3):* a value that was seen and is gone comes back only through
+//! *Invariant (R3):* a value that was seen but is now absent can reappear only through
 //! [`Replica::restore`], or through [`Replica::repair_record`] if its key was marked as corrupt.
 
 use std::collections::BTreeSet;
@@ -25,14 +25,14 @@ use crate::replica::write::merge::MergeSource;
 /// The maximum number of keys that wait for a missing-value check.
 const AWAITING_CHECK_MAX: usize = 1024;
 
-/// The maximum number of deleted values that are remembered after their checks. If there are more,
-/// the replica forgets all, and checks values again if copies of them arrive.
+/// The maximum number of deleted values that are remembered after their checks. On overflow, all
+/// are forgotten, and checked again if they arrive again.
 const FOUND_DELETED_MAX: usize = 16 * 1024;
 
 impl<W> Replica<W> {
     /// The state of a vnode. It is never `Bootstrapping`, because that depends on the layouts. The
     /// difference matters only for Paxos votes.
-    fn state_of(&self, vnode: VnodeId) -> VnodeState {
+    fn lifecycle_state_of_vnode(&self, vnode: VnodeId) -> VnodeState {
         if self.is_complete(vnode) {
             VnodeState::Complete
         } else {
@@ -43,13 +43,13 @@ impl<W> Replica<W> {
     /// Whether a vnode has a permission.
     pub(crate) fn may(&self, permission: Permission, vnode: VnodeId) -> bool {
         self.member_state
-            .allows_for(permission, self.state_of(vnode))
+            .allows_for(permission, self.lifecycle_state_of_vnode(vnode))
     }
 
-    /// Like [`Replica::may`], with the reason of a denial.
+    /// Like [`Replica::may`], but returns the reason for a denial.
     pub(crate) fn check(&self, permission: Permission, vnode: VnodeId) -> Result<(), Rejection> {
         self.member_state
-            .check_for(permission, self.state_of(vnode))
+            .check_for(permission, self.lifecycle_state_of_vnode(vnode))
     }
 
     /// Like [`Replica::check`], but also rejects a key whose record is corrupt.
@@ -68,8 +68,8 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Whether a missing value of the vnode may mean that it was deleted. This loads the vnode's
-    /// clock first, because it may be corrupt.
+    /// Whether the absence of a value from this vnode can be taken as evidence of its deletion.
+    /// Loads the vnode's clock first, because it may be corrupt.
     pub(crate) fn is_intact(&mut self, vnode: VnodeId) -> Result<bool, Rejection> {
         self.vnode(vnode)?;
         Ok(self.may(Permission::ConfirmDeletes, vnode))
@@ -81,7 +81,7 @@ impl<W> Replica<W> {
         self.vnodes.get(&vnode).is_none_or(Vnode::is_complete)
     }
 
-    /// Stores that these vnodes may lack data.
+    /// Persistently marks these vnodes as possibly missing data.
     pub(crate) fn mark_incomplete(&mut self, vnodes: &[VnodeId]) {
         let mut batch = Batch::new();
         for id in vnodes {
@@ -92,13 +92,13 @@ impl<W> Replica<W> {
             meta::put_incomplete(*id, &mut batch);
         }
         if !batch.is_empty() {
-            // Commit even if the disk has failed. The commit that records the reason follows, and
-            // a failed disk may keep both.
+            // Commit even if the disk has failed, because the commit that records the cause
+            // follows, and a failed disk may still persist both.
             self.commit_unchecked(batch, DurabilityLevel::Written);
         }
     }
 
-    /// Stores that a vnode has all its data.
+    /// Persistently marks a vnode as having all its data.
     pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_incomplete(vnode, &mut batch);
@@ -120,7 +120,7 @@ impl<W> Replica<W> {
     }
 
     /// Merges another replica's record. Returns the record after the merge, and whether it changed.
-    /// Also corrects the key's entry in the Merkle tree.
+    /// Also corrects the key's Merkle leaf.
     pub(crate) fn reconcile(
         &mut self,
         vnode: VnodeId,
@@ -136,14 +136,15 @@ impl<W> Replica<W> {
             })?
         };
         let before = record.clone();
-        let record = self.apply(vnode, theirs.bucket, &theirs.key, record, &incoming, source)?;
+        let record =
+            self.merge_and_commit(vnode, theirs.bucket, &theirs.key, record, &incoming, source)?;
         self.correct_leaf(vnode, theirs.bucket, &theirs.key, &record)?;
         let changed = record != before;
         Ok((record, changed))
     }
 
-    /// Corrects the key's entry in the Merkle tree if it does not match the record. Returns whether
-    /// it was wrong.
+    /// Corrects the key's Merkle leaf if it does not match the record. Returns whether it was
+    /// wrong.
     pub(crate) fn correct_leaf(
         &mut self,
         vnode: VnodeId,
@@ -152,17 +153,18 @@ impl<W> Replica<W> {
         record: &Record,
     ) -> Result<bool, Rejection> {
         let stored = self.leaf_of(vnode, bucket, key)?;
-        let is = RecordIndexInfo::of(record).digest();
-        if stored == is {
+        let expected = RecordIndexInfo::of(record).digest();
+        if stored == expected {
             return Ok(false);
         }
         let mut batch = Batch::new();
-        self.put_leaf(vnode, bucket, key, stored, is, &mut batch);
+        self.put_leaf(vnode, bucket, key, stored, expected, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         Ok(true)
     }
 
-    /// Returns what this replica knows about some dots (rule R3).
+    /// Returns this replica's status for each requested dot, as its vote in a missing-value check
+    /// (rule R3).
     pub(crate) fn dot_statuses(
         &mut self,
         request: &DotStatusRequest,
@@ -177,16 +179,19 @@ impl<W> Replica<W> {
             });
         }
         let record = self.load_record(request.vnode, request.bucket, &request.key)?;
-        let residual = self.residual_tombstones_of(request.vnode, request.bucket, &request.key);
-        let residual = residual.map_err(|e| unreadable(&e))?;
-        let clocks = self.vnode(request.vnode)?;
-        let (own, seen) = (clocks.clock(), clocks.seen());
-        let status = |(actor, counter): &(u128, u64)| {
+        let residual = self
+            .residual_tombstones_of(request.vnode, request.bucket, &request.key)
+            .map_err(|e| unreadable(&e))?;
+        let vnode_dots = self.vnode(request.vnode)?;
+        let clock = vnode_dots.clock();
+        let seen = vnode_dots.seen();
+        let mut statuses = Vec::with_capacity(request.dots.len());
+        for &(actor, counter) in &request.dots {
             let dot = Dot {
-                actor: Actor(*actor),
-                counter: *counter,
+                actor: Actor(actor),
+                counter,
             };
-            if record.find(dot).is_some() {
+            let status = if record.find(dot).is_some() {
                 if intact {
                     DotStatus::Live
                 } else {
@@ -194,7 +199,7 @@ impl<W> Replica<W> {
                 }
             } else if record.tombstones().contains(dot) || residual.contains(dot) {
                 DotStatus::Removed
-            } else if intact && own.contains(dot) {
+            } else if intact && clock.contains(dot) {
                 DotStatus::Missing
             } else if intact && seen.contains(dot) {
                 DotStatus::BootstrappedWithout
@@ -202,16 +207,16 @@ impl<W> Replica<W> {
                 DotStatus::Unseen
             } else {
                 DotStatus::Unknown
-            }
-        };
-        let statuses: Vec<DotStatus> = request.dots.iter().map(status).collect();
+            };
+            statuses.push(status);
+        }
         Ok(DotStatuses {
             statuses,
             record: encoded(&record),
         })
     }
 
-    /// Those of the given dots that this vnode has seen, or has confirmed as removed.
+    /// Returns the subset of `dots` that this vnode has seen, or has confirmed as removed.
     fn seen_or_removed(
         &mut self,
         vnode: VnodeId,
@@ -220,17 +225,17 @@ impl<W> Replica<W> {
         dots: &DotSet,
     ) -> Result<DotSet, Rejection> {
         let residual = self.residual_tombstones_of(vnode, bucket, key);
-        let mut had = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
-        had.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
-        Ok(had)
+        let mut known = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
+        known.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
+        Ok(known)
     }
 
-    /// Replies to a read with `known_dots`. If this record lacks some of these values, the reply
-    /// also names the values among them that were here before.
+    /// Replies to a read with `known_dots`. If the record lacks some of those values, the reply
+    /// also lists the ones that this replica used to have.
     pub(crate) fn reply_with_removed(&mut self, read: &ReadRequest, bytes: Bytes) -> ReplicaReply {
         let Ok(mut missing) = DotSet::decode(&read.known_dots) else {
-            let why = "cannot decode the dot set in a read request".to_owned();
-            return ReplicaReply::Rejected(Rejection::Malformed(why));
+            let reason = "cannot decode the dot set in a read request".to_owned();
+            return ReplicaReply::Rejected(Rejection::Malformed(reason));
         };
         let record = if bytes.is_empty() {
             Record::new()
@@ -255,14 +260,14 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Whether tombstones would change what this replica shows. They do if they remove a value that
-    /// is live here, or would reject a value that has not arrived yet.
+    /// Whether merging these tombstones would change read results, by removing a live value or by
+    /// rejecting one that has yet to arrive.
     ///
     /// Such tombstones must not be merged without the values that replaced the removed ones. For
     /// example, a put that reached only one replica may have removed a value that only a second
     /// replica has. If a third replica merged only the tombstone, a read could hide the old value
     /// and have no new one to return.
-    pub(crate) fn would_change_responses(
+    pub(crate) fn would_change_read_results(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
@@ -278,16 +283,16 @@ impl<W> Replica<W> {
             return Ok(false);
         }
         let residual = self.residual_tombstones_of(vnode, bucket, key);
-        let of_key = Union(record.tombstones(), residual.map_err(|e| unreadable(&e))?);
-        Ok(!Union(self.vnode(vnode)?.seen(), of_key)
+        let key_tombstones = Union(record.tombstones(), residual.map_err(|e| unreadable(&e))?);
+        Ok(!Union(self.vnode(vnode)?.seen(), key_tombstones)
             .uncovered(&unknown)
             .is_empty())
     }
 
-    /// Adds dots to the clock, after a missing-value check has found that their values were
-    /// deleted. If a delayed copy of such a value arrives after its tombstone was purged, this
-    /// replica does not wait for another check. Merging the tombstone would not add all these
-    /// dots. Only the last counter of a tombstone interval is certain to be a dot of the key.
+    /// Adds dots to the clock after a missing-value check found their values to be deleted. A
+    /// delayed duplicate that arrives after the tombstone is purged then need not wait for another
+    /// check. Merging the tombstone is not enough, because that adds only the last counter of each
+    /// interval.
     pub(crate) fn add_removed_to_clock(&mut self, vnode: VnodeId, removed: &[Dot]) {
         if self.found_deleted.len() >= FOUND_DELETED_MAX {
             self.found_deleted.clear();
@@ -303,26 +308,27 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Begins to watch a key for removals. Call this before asking other replicas about its missing
-    /// values. If a removal arrives in the meantime, do not restore a value because of their
-    /// replies (rule R3).
-    pub(crate) fn watch_removals(&mut self, at: KeyRef<'_>, missing: &[Dot]) {
+    /// Starts watching a key for removals. Call this before querying other replicas about its
+    /// missing values. If a removal arrives in the meantime, their replies must not be used to
+    /// restore a value (rule R3).
+    pub(crate) fn watch_removals(&mut self, key_ref: KeyRef<'_>, missing: &[Dot]) {
         self.removal_watches
-            .insert(at.row().into(), missing.to_vec());
+            .insert(key_ref.row().into(), missing.to_vec());
     }
 
-    /// Records that a record has arrived for this storage key. Its tombstones count as a removal,
-    /// unless it has all missing values. Otherwise, each further copy of a self-contained record
-    /// would cancel the restore of its value.
-    pub(crate) fn note_removals(&mut self, row: &Bytes, incoming: &Record) {
-        let lacks_any = |missing: &Vec<Dot>| missing.iter().any(|d| incoming.find(*d).is_none());
-        if !incoming.tombstones().is_empty() && self.removal_watches.get(row).is_some_and(lacks_any)
+    /// Checks an incoming record against the removal watch for its storage key. Its tombstones
+    /// count as a removal unless it contains all the missing values. Without that exception, every
+    /// duplicate of a self-contained record would cancel the restoration of its value.
+    pub(crate) fn check_removal_watch(&mut self, row: &Bytes, incoming: &Record) {
+        if !incoming.tombstones().is_empty()
+            && let Some(missing) = self.removal_watches.get(row)
+            && missing.iter().any(|dot| incoming.find(*dot).is_none())
         {
             self.removal_watches.remove(row);
         }
     }
 
-    /// Ends the watch of a key. Returns whether a removal has arrived since
+    /// Stops watching a key. Returns whether a removal has arrived since
     /// [`Replica::watch_removals`].
     pub(crate) fn unwatch_removals(
         &mut self,
@@ -330,18 +336,18 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
     ) -> bool {
-        let at = KeyRef::new(vnode, bucket, key).row();
-        self.removal_watches.remove(at.as_slice()).is_none()
+        let row = KeyRef::new(vnode, bucket, key).row();
+        self.removal_watches.remove(row.as_slice()).is_none()
     }
 
     /// Restores values that this replica has lost. `alive` contains the dots that a missing-value
     /// check has found to be alive. `theirs` is the merged record of the replicas that have these
     /// values. Returns whether anything was restored.
     ///
-    /// This also merges the tombstones in `theirs`, because the values that they remove may still
-    /// be live here or elsewhere. And it merges the other values in `theirs`, because they may have
-    /// replaced the removed ones. Otherwise, this replica would show neither. If one of these other
-    /// values needs a missing-value check first, nothing is restored until then.
+    /// The tombstones in `theirs` are merged too, because the values that they remove may still be
+    /// live here or elsewhere. So are its other values, which may have replaced the removed ones,
+    /// so that neither would be visible without them. If one of those needs its own missing-value
+    /// check, nothing is restored until that has run.
     pub(crate) fn restore(
         &mut self,
         vnode: VnodeId,
@@ -353,34 +359,40 @@ impl<W> Replica<W> {
         self.reserve_repair_space(bucket, key, theirs)?;
         let mut record = self.load_record(vnode, bucket, key)?;
         let before = RecordIndexInfo::of(&record);
-        let residual = self.residual_tombstones_of(vnode, bucket, key);
-        let residual = residual.map_err(|e| unreadable(&e))?;
+        let residual = self
+            .residual_tombstones_of(vnode, bucket, key)
+            .map_err(|e| unreadable(&e))?;
         let seen = Union(self.vnode(vnode)?.seen(), residual);
-        let is_live = |dot: Dot| record.find(dot).is_some();
-        let is_late =
-            |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
+        let is_missing = |dot: Dot| {
+            seen.contains(dot) && !record.tombstones().contains(dot) && record.find(dot).is_none()
+        };
         let (values, others): (Vec<&Sibling>, Vec<&Sibling>) = theirs
             .live()
             .iter()
             .partition(|s| alive.contains(s.range.dot));
-        // One of the other values needs a check itself, and may have replaced a removed value. So
-        // restore nothing. The next exchange queues all these values for one check. Do not queue
-        // them here. If their check needs an unreachable replica, it would be repeated without a
-        // pause.
-        let removes = !theirs.tombstones().is_empty();
-        // The same applies to an id chunk, without which its total must not be stored.
-        let mut late = others.iter().filter(|s| is_late(s.range.dot));
-        if late.any(|s| removes || quorate_crdt::operation_ids(&s.payload) > 0) {
+        // Restore nothing if another value needs its own check and may have replaced a removed
+        // value. The next exchange queues all these values for a single check. Queuing them here
+        // could cause a busy loop if that check needs an unreachable replica.
+        let has_tombstones = !theirs.tombstones().is_empty();
+        // The same applies to a chunk of operation ids, without which its total must not be stored.
+        let mut missing = others.iter().filter(|s| is_missing(s.range.dot));
+        if missing.any(|s| has_tombstones || quorate_crdt::operation_ids(&s.payload) > 0) {
             return Ok(false);
         }
-        let others = others.into_iter().filter(|s| !is_late(s.range.dot));
-        let others: Vec<Sibling> = others.cloned().collect();
+        let others: Vec<Sibling> = others
+            .into_iter()
+            .filter(|s| !is_missing(s.range.dot))
+            .cloned()
+            .collect();
         let mut dots: Vec<Dot> = others.iter().map(|s| s.range.dot).collect();
         // Merge all tombstones. This replica may have lost them too, and a replica that did not
-        // reply may still show the removed values.
+        // reply may still return the removed values.
         record.merge(&Record::from_parts(others, theirs.tombstones().clone()));
-        let restored = values.into_iter().filter(|s| record.restore(s));
-        let restored: Vec<Dot> = restored.map(|s| s.range.dot).collect();
+        let restored: Vec<Dot> = values
+            .into_iter()
+            .filter(|s| record.restore(s))
+            .map(|s| s.range.dot)
+            .collect();
         if restored.is_empty() {
             return Ok(false);
         }
@@ -391,15 +403,15 @@ impl<W> Replica<W> {
         self.vnode(vnode)?.add_to_clock(dots.into_iter());
         self.put_dots(vnode, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        self.note_unwritten(KeyRef::new(vnode, bucket, key).row().into());
+        self.mark_row_unwritten(KeyRef::new(vnode, bucket, key).row().into());
         Ok(true)
     }
 
-    /// Queues rejected values for a missing-value check. If too many keys wait already, this does
-    /// nothing. The next exchange finds these values again.
+    /// Queues rejected values for a missing-value check. If the queue is full, they are left for
+    /// the next exchange to find again.
     ///
     /// A value that was found deleted is checked again, because its removal may have failed.
-    pub(crate) fn queue_check(
+    pub(crate) fn queue_missing_value_check(
         &mut self,
         vnode: VnodeId,
         bucket: BucketId,
@@ -409,17 +421,20 @@ impl<W> Replica<W> {
         if dots.is_empty() || self.awaiting_check.len() >= AWAITING_CHECK_MAX {
             return;
         }
-        let at = (vnode, bucket, Bytes::copy_from_slice(key));
-        self.awaiting_check.entry(at).or_default().extend(dots);
+        let owned_key = (vnode, bucket, Bytes::copy_from_slice(key));
+        self.awaiting_check
+            .entry(owned_key)
+            .or_default()
+            .extend(dots);
     }
 
     /// How many keys wait for a missing-value check.
-    pub(crate) fn keys_to_check(&self) -> usize {
+    pub(crate) fn check_queue_len(&self) -> usize {
         self.awaiting_check.len()
     }
 
     /// Takes the next key whose missing values are to be checked.
-    pub(crate) fn next_to_check(&mut self) -> Option<(OwnedKey, BTreeSet<Dot>)> {
+    pub(crate) fn pop_queued_check(&mut self) -> Option<(OwnedKey, BTreeSet<Dot>)> {
         self.awaiting_check.pop_first()
     }
 
@@ -438,13 +453,13 @@ impl<W> Replica<W> {
     pub(crate) fn record_loss(&mut self, before: u64) {
         let mut batch = Batch::new();
         self.rollback.record_loss(before, &mut batch);
-        // Sync this commit. Once it is on disk, the driver may stop reporting the loss at each
-        // start.
+        // Sync, because the driver may stop reporting the loss at startup once this commit is on
+        // disk.
         self.loss_at = Some(self.commit_unchecked(batch, DurabilityLevel::Synced));
     }
 
-    /// Whether the loss that the driver reported at the start is recorded on disk. True if it
-    /// reported none.
+    /// Whether the state loss that the driver reported at startup is recorded on disk. True if
+    /// there was none.
     pub(crate) fn is_loss_recorded(&self) -> bool {
         self.loss_at.is_none_or(|seq| self.is_synced(seq))
     }

@@ -1,14 +1,13 @@
 //! Rebuilds the corrupt vector clock of a vnode from its records, in time slices (rules R2 and
 //! R18).
 //!
-//! The clock also contained the dots (write ids) of values that the vnode no longer has. These dots
-//! are lost. So the vnode recovers afterwards, like any vnode that has lost state.
+//! The clock also contained the dots (write ids) of values that the vnode no longer has. Those dots
+//! are lost, so the vnode then recovers like any other that has lost state.
 //!
 //! *Invariant:* the live dots of a vnode's records are in its clock. A vnode without a clock is not
-//! loaded, and its records get no new dots. So the dots that were found in the first records are
-//! still complete when the last record has been read. Only then is anything written, in one commit.
-//! After a crash before this commit, the corrupt clock is still there, and the rebuild starts
-//! again.
+//! loaded, so its records gain no dots during the scan. The new clock is written in a single commit
+//! at the end. A crash before that commit leaves the corrupt clock in place, and the rebuild
+//! restarts.
 
 use std::ops::ControlFlow;
 
@@ -22,13 +21,13 @@ use crate::replica::dots::VnodeDots;
 use crate::replica::head::Head;
 use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
-use crate::replica::vnode::{DotsLoadState, Vnode};
+use crate::replica::vnode::DotsLoadState;
 
-/// How far the rebuild of one vnode's clock has come.
+/// The progress of rebuilding one vnode's clock.
 #[derive(Debug)]
 pub(crate) struct RebuildJob {
     pub(crate) vnode: VnodeId,
-    /// Where to continue with the vnode's records.
+    /// The resume position in the vnode's records.
     from: Vec<u8>,
     /// The dots found so far.
     pub(crate) found: PagedDotSet,
@@ -48,17 +47,18 @@ impl RebuildJob {
         prefetch::records(self.vnode.partition, &self.from, units)
     }
 
-    /// Continues for about `units` units. Returns whether there are more records.
+    /// Scans records for about `units` units of work. Returns whether more remain.
     ///
-    /// It also takes the dots of other keyspaces in the partition. This does no harm, because no
-    /// dot belongs to two keyspaces.
+    /// This also collects the dots of other keyspaces in the partition, which is harmless, because
+    /// no dot belongs to two keyspaces.
     pub(crate) fn read<W>(
         &mut self,
         replica: &Replica<W>,
         mut units: usize,
     ) -> Result<bool, StorageError> {
         let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
-        let (found, mut last) = (&mut self.found, None);
+        let found = &mut self.found;
+        let mut next_row = None;
         let mut failure = None;
         let visited = records::visit(replica.storage(), bounds.as_range(), |key, stored| {
             let record = match Head::decode(stored) {
@@ -72,8 +72,7 @@ impl RebuildJob {
                     }
                 },
             };
-            // A record that cannot be decoded is noticed when its key is read. Its repair adds its
-            // dots.
+            // An undecodable record is detected when its key is read, and its repair adds its dots.
             if let Ok(record) = record {
                 add_dots(&record, found);
             }
@@ -81,14 +80,14 @@ impl RebuildJob {
             if units > 0 {
                 return ControlFlow::Continue(());
             }
-            last = Some([key, &[0]].concat());
+            next_row = Some([key, &[0]].concat());
             ControlFlow::Break(())
         });
         if let Some((_, next)) = skip_corrupt(failure.map_or(visited, Err), &self.from)? {
-            last = Some(next);
+            next_row = Some(next);
         }
-        let has_more = last.is_some();
-        self.from = last.unwrap_or_default();
+        let has_more = next_row.is_some();
+        self.from = next_row.unwrap_or_default();
         Ok(has_more)
     }
 }
@@ -110,13 +109,15 @@ impl<W> Replica<W> {
     /// The vnodes whose clocks are corrupt, and are not being rebuilt yet.
     pub(crate) fn clocks_to_rebuild(&mut self) -> Vec<VnodeId> {
         // A vnode may have been deleted since, or may have a new clock.
-        let is_corrupt = |vnode: &Vnode| matches!(vnode.dots, DotsLoadState::Unreadable);
-        self.awaiting_rebuild
-            .retain(|id| self.vnodes.get(id).is_some_and(is_corrupt));
+        self.awaiting_rebuild.retain(|id| {
+            self.vnodes
+                .get(id)
+                .is_some_and(|vnode| matches!(vnode.dots, DotsLoadState::Unreadable))
+        });
         self.awaiting_rebuild.iter().copied().collect()
     }
 
-    /// Records that a job rebuilds the clock of a vnode.
+    /// Records that a job has started rebuilding a vnode's clock.
     pub(crate) fn begin_rebuild(&mut self, id: VnodeId) {
         self.awaiting_rebuild.remove(&id);
     }
@@ -126,8 +127,8 @@ impl<W> Replica<W> {
         self.vnode_state(id).dots = DotsLoadState::Unused;
     }
 
-    /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
-    /// found in its records. Mark the vnode as incomplete before.
+    /// Installs a new clock, built from the readable pages of the old one and the dots `found` in
+    /// the vnode's records. Mark the vnode as incomplete first.
     pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDotSet) -> Result<(), StorageError> {
         let (mut dots, corrupt) = VnodeDots::salvage(&*self.storage, id)?;
         let mut batch = Batch::new();

@@ -1,24 +1,24 @@
 //! Detects whether this node's disk was rolled back to an earlier state (rule R2).
 //!
-//! A directory that was restored from a copy looks cleanly closed. But every commit that changes
-//! data has a number, and the other nodes remember the latest number that each node has reported.
-//! If a node starts with fewer commits than another node remembers, it has lost state. All its
-//! vnodes must then recover (see `context::completeness`). After a loss, commit numbers continue
-//! above the highest number that is remembered, so that each loss is found only once.
+//! A data directory that was restored from a copy looks cleanly closed. To detect this, every
+//! commit that changes data is numbered, and peers remember the latest number that each node has
+//! reported. A node that starts with fewer commits than a peer remembers has lost state, and all
+//! its vnodes must recover (see `context::completeness`). Commit numbers then continue above the
+//! highest remembered one, so that each loss is detected only once.
 //!
 //! A node reports its number to its *witnesses* once a second, and to all nodes when they connect
-//! and when a layout retires. After a start, a node is *unverified* until half of its witnesses and
-//! half of all other nodes, rounded up, have reported what they remember of it. If it had to wait
-//! for all of them, it could not respond to reads while one is down.
+//! and when a layout retires. After startup, a node is *unverified* until half of its witnesses and
+//! half of all other nodes, rounded up, have reported the number that they remember for it. Waiting
+//! for all of them would block reads whenever one is down.
 //!
-//! A receiver adds reports to its next commit of data, or else commits them together.
+//! A receiver piggybacks reports on its next data commit, or else batches them into one commit.
 //!
-//! A region that is cut off cannot reach half of all nodes. There, these halves within the
-//! region are enough for a node to respond to reads, once every node reachable has responded and a
-//! second has passed. The node still does not vote on missing values. If it has lost state after
-//! all, its votes could make other nodes delete values that only this node lacks.
+//! A partitioned region cannot reach half of all nodes. There, a node may serve reads once the same
+//! halves within its region and all reachable nodes have responded, and a second has passed. It
+//! still does not vote on missing values: if it has lost state after all, its votes could make
+//! other nodes delete values that only it lacks.
 //!
-//! A verified node stays verified until its next start.
+//! A node remains verified until it restarts.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -33,29 +33,30 @@ use crate::replica::rows::meta::{self, PeerCommitState};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
-/// How long a report waits for a commit. With the second between two reports and the sync, this
-/// must stay below the two seconds from which a rollback is detected.
+/// How long a report may wait to be piggybacked on a commit. Together with the one-second report
+/// interval and the sync, this must remain below two seconds, the shortest rollback that is
+/// guaranteed to be detected.
 const STORE_WITHIN: Duration = Duration::from_millis(500);
 
-/// The other nodes that may remember this one.
+/// The peers that may remember this node's commit number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct VerifierSet {
     /// The nodes of the oldest live layout on other machines.
     pub(crate) members: BTreeSet<NodeId>,
-    /// The nodes that get a report each second. Empty if all members do.
+    /// The nodes that receive a report every second. Empty if all members do.
     pub(crate) witnesses: BTreeSet<NodeId>,
     /// All nodes of this node's region.
     pub(crate) near: BTreeSet<NodeId>,
 }
 
-/// The numbers of this node's commits, and what this node remembers of the commits of other nodes.
-/// Also the nodes that have reported what they remember of this node's commits.
+/// Tracks this node's commit numbers, the numbers that its peers have reported, and which peers
+/// have responded since startup.
 #[derive(Debug)]
 pub(crate) struct RollbackDetector {
-    /// A random number that identifies this start.
+    /// A random id for this run of the node.
     open: u128,
-    /// The number of the last commit that was on disk at this start. After a loss was found, the
-    /// number above which new commits continue.
+    /// The number of the last commit on disk at startup. After a loss is detected, the number above
+    /// which new commits continue.
     base: u64,
     /// The number of the last commit.
     last: u64,
@@ -65,12 +66,12 @@ pub(crate) struct RollbackDetector {
     not_durable: VecDeque<(CommitSeq, u64)>,
     /// How often this node has lost state.
     losses: u64,
-    /// The nodes that are asked what they remember. `None` if no node is asked.
+    /// The peers to verify against. `None` if verification is not required.
     verifiers: Option<VerifierSet>,
-    /// The nodes that have reported what they remember.
+    /// The peers that have reported the commit number that they remember for this node.
     responders: BTreeSet<NodeId>,
-    /// See [`RollbackDetector::state`]. It never falls, because nodes that join later know nothing
-    /// about the time before.
+    /// See [`RollbackDetector::state`]. It never regresses, because nodes that join later know
+    /// nothing about earlier commits.
     state: LifecycleState,
     peer_commits: SmallMap<NodeId, PeerCommitState>,
     /// The nodes whose latest reports are not committed yet.
@@ -83,7 +84,8 @@ impl RollbackDetector {
         storage: &dyn Storage,
         rng: &mut impl RngCore,
     ) -> Result<RollbackDetector, StorageError> {
-        let (commits, losses) = (meta::last_commit(storage)?, meta::losses(storage)?);
+        let commits = meta::last_commit(storage)?;
+        let losses = meta::losses(storage)?;
         let peer_commits = meta::peer_commits(storage)?;
         Ok(RollbackDetector {
             open: (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64()),
@@ -101,14 +103,14 @@ impl RollbackDetector {
         })
     }
 
-    /// Gives the next commit its number.
+    /// Assigns the next commit number, and stores it in `batch`.
     pub(crate) fn number_commit(&mut self, batch: &mut Batch) {
         self.last += 1;
         meta::put_last_commit(self.last, batch);
         self.add_reports(batch);
     }
 
-    /// Adds the reports that are not committed yet.
+    /// Adds the uncommitted peer reports to `batch`.
     fn add_reports(&mut self, batch: &mut Batch) {
         self.store_at = None;
         while let Some(node) = self.unstored.pop_first() {
@@ -117,7 +119,7 @@ impl RollbackDetector {
     }
 
     /// Notes the sequence number of the last commit, to learn when it is durable.
-    pub(crate) fn committed(&mut self, seq: CommitSeq) {
+    pub(crate) fn track_commit(&mut self, seq: CommitSeq) {
         self.not_durable.push_back((seq, self.last));
     }
 
@@ -131,7 +133,7 @@ impl RollbackDetector {
         }
     }
 
-    /// This node's report about its commits. The caller fills in the fields that are 0.
+    /// Returns this node's commit report. The caller fills in the zeroed fields.
     pub(crate) fn commit_report(&self) -> CommitReport {
         CommitReport {
             open: self.open,
@@ -147,15 +149,15 @@ impl RollbackDetector {
         }
     }
 
-    /// The highest commit number that this node remembers of another node.
-    pub(crate) fn known_of(&self, node: NodeId) -> u64 {
+    /// The highest commit number that this node remembers for a peer.
+    pub(crate) fn highest_commit_of(&self, node: NodeId) -> u64 {
         let known = self.peer_commits.get(&node);
         known.map_or(0, |k| k.before.max(k.number))
     }
 
-    /// The number that identifies the last start of another node. 0 for this node itself, and for a
-    /// node that has not reported yet.
-    pub(crate) fn start_of(&self, node: NodeId) -> u128 {
+    /// The id of a peer's latest run. It is 0 for this node, and for a peer that has not reported
+    /// yet.
+    pub(crate) fn run_id_of(&self, node: NodeId) -> u128 {
         self.peer_commits.get(&node).map_or(0, |known| known.open)
     }
 
@@ -164,34 +166,39 @@ impl RollbackDetector {
         self.losses
     }
 
-    /// Takes another node's report about its commits. Returns the highest number that this node
-    /// remembers from earlier starts of the other node.
-    pub(crate) fn witness(&mut self, now: Time, node: NodeId, report: &CommitReport) -> u64 {
+    /// Records a peer's commit report. Returns the highest commit number known from that peer's
+    /// earlier runs.
+    pub(crate) fn record_peer_report(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        report: &CommitReport,
+    ) -> u64 {
         let known = self.peer_commits.entry(node).or_default();
-        let was = *known;
+        let previous = *known;
         if known.open != report.open {
             known.before = known.before.max(known.number);
             known.open = report.open;
             known.number = 0;
         }
         known.number = known.number.max(report.number);
-        if *known != was {
+        if *known != previous {
             self.unstored.insert(node);
             self.store_at.get_or_insert(now.after(STORE_WITHIN));
         }
         known.before
     }
 
-    /// Compares this node's commits with the highest number that another node remembers from
-    /// earlier starts. If this node started with fewer commits, it has lost state. Then this
-    /// function returns true, and the caller must record the loss.
-    pub(crate) fn check_for_loss(&mut self, by: NodeId, before: u64) -> bool {
-        self.responders.insert(by);
+    /// Compares this node's commit number at startup with `before`, the highest that a peer
+    /// remembers from earlier runs. Returns true if this node has lost state, in which case the
+    /// caller must record the loss.
+    pub(crate) fn check_for_loss(&mut self, peer: NodeId, before: u64) -> bool {
+        self.responders.insert(peer);
         self.verify(true);
         before > self.base
     }
 
-    /// Notes a loss of state. Commit numbers continue above `before`.
+    /// Records a loss of state. Commit numbers continue above `before`.
     pub(crate) fn record_loss(&mut self, before: u64, batch: &mut Batch) {
         self.losses += 1;
         meta::put_losses(self.losses, batch);
@@ -201,7 +208,7 @@ impl RollbackDetector {
         meta::put_last_commit(self.last, batch);
     }
 
-    /// Sets the nodes that are asked what they remember of this node.
+    /// Sets the peers against which this node verifies its commit number.
     pub(crate) fn set_verifiers(&mut self, verifiers: VerifierSet) {
         if self.verifiers.is_none() {
             self.state = LifecycleState::Verifying;
@@ -210,34 +217,32 @@ impl RollbackDetector {
         self.verify(true);
     }
 
-    /// With `awaits_all`, half of the witnesses are not enough. The fastest witnesses may
-    /// have missed reports.
+    /// Marks the node as verified if enough peers have responded. With `awaits_all`, every witness
+    /// must have responded, because the fastest ones may have missed reports.
     fn verify(&mut self, awaits_all: bool) {
         if self.state != LifecycleState::Active
-            && let Some(all) = &self.verifiers
-            && (!awaits_all || all.witnesses.is_subset(&self.responders))
-            && self.has_half_responded(&all.witnesses)
-            && self.has_half_responded(&all.members)
+            && let Some(verifiers) = &self.verifiers
+            && (!awaits_all || verifiers.witnesses.is_subset(&self.responders))
+            && self.has_half_responded(&verifiers.witnesses)
+            && self.has_half_responded(&verifiers.members)
         {
             self.state = LifecycleState::Active;
         }
     }
 
-    /// Stops waiting for all witnesses. Call this once the running nodes had time to respond.
+    /// Stops waiting for all witnesses. Call this once the running nodes have had time to respond.
     ///
-    /// It also lets a node of a region that is cut off respond to reads. This requires responses
-    /// from half of the region's other nodes, from half of its witnesses there, and from all
-    /// reachable nodes.
-    pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
+    /// This also lets a node in a partitioned region serve reads, given responses from half of the
+    /// region's other nodes, half of its witnesses there, and all reachable nodes.
+    pub(crate) fn verify_after_timeout(&mut self, reachable: &BTreeSet<NodeId>) {
         self.verify(false);
-        if let Some(all) = self
-            .verifiers
-            .as_ref()
-            .filter(|_| self.state == LifecycleState::Verifying)
+        if self.state == LifecycleState::Verifying
+            && let Some(verifiers) = &self.verifiers
         {
-            let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
+            let members = &verifiers.members & &verifiers.near;
+            let witnesses = &verifiers.witnesses & &verifiers.near;
             if !members.is_empty()
-                && (&all.members & reachable).is_subset(&self.responders)
+                && (&verifiers.members & reachable).is_subset(&self.responders)
                 && self.has_half_responded(&members)
                 && self.has_half_responded(&witnesses)
             {
@@ -246,8 +251,8 @@ impl RollbackDetector {
         }
     }
 
-    fn has_half_responded(&self, these: &BTreeSet<NodeId>) -> bool {
-        these.intersection(&self.responders).count() >= these.len().div_ceil(2)
+    fn has_half_responded(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        nodes.intersection(&self.responders).count() >= nodes.len().div_ceil(2)
     }
 
     /// The highest node state that rollback detection allows: `Verifying`, `Isolated` or `Active`.
@@ -267,14 +272,14 @@ impl<W> Replica<W> {
         self.rollback.state()
     }
 
-    /// See [`RollbackDetector::known_of`].
+    /// See [`RollbackDetector::highest_commit_of`].
     pub(crate) fn commits_known_of(&self, node: NodeId) -> u64 {
-        self.rollback.known_of(node)
+        self.rollback.highest_commit_of(node)
     }
 
-    /// See [`RollbackDetector::start_of`].
-    pub(crate) fn start_of(&self, node: NodeId) -> u128 {
-        self.rollback.start_of(node)
+    /// See [`RollbackDetector::run_id_of`].
+    pub(crate) fn run_id_of(&self, node: NodeId) -> u128 {
+        self.rollback.run_id_of(node)
     }
 
     /// How often this node has lost state.
@@ -282,14 +287,19 @@ impl<W> Replica<W> {
         self.rollback.losses()
     }
 
-    /// See [`RollbackDetector::witness`].
-    pub(crate) fn witness(&mut self, now: Time, node: NodeId, report: &CommitReport) -> u64 {
-        self.rollback.witness(now, node, report)
+    /// See [`RollbackDetector::record_peer_report`].
+    pub(crate) fn record_peer_report(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        report: &CommitReport,
+    ) -> u64 {
+        self.rollback.record_peer_report(now, node, report)
     }
 
     /// See [`RollbackDetector::check_for_loss`].
-    pub(crate) fn check_for_loss(&mut self, by: NodeId, before: u64) -> bool {
-        self.rollback.check_for_loss(by, before)
+    pub(crate) fn check_for_loss(&mut self, peer: NodeId, before: u64) -> bool {
+        self.rollback.check_for_loss(peer, before)
     }
 
     /// See [`RollbackDetector::set_verifiers`].
@@ -297,9 +307,9 @@ impl<W> Replica<W> {
         self.rollback.set_verifiers(verifiers);
     }
 
-    /// See [`RollbackDetector::verify_without_the_rest`].
-    pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
-        self.rollback.verify_without_the_rest(reachable);
+    /// See [`RollbackDetector::verify_after_timeout`].
+    pub(crate) fn verify_after_timeout(&mut self, reachable: &BTreeSet<NodeId>) {
+        self.rollback.verify_after_timeout(reachable);
     }
 
     /// When to call [`Replica::store_commit_reports`].
@@ -307,12 +317,12 @@ impl<W> Replica<W> {
         self.rollback.store_at
     }
 
-    /// Commits the reports that no other commit has taken along.
+    /// Commits the peer reports that have not been piggybacked on another commit.
     pub(crate) fn store_commit_reports(&mut self) {
         let mut batch = Batch::new();
         self.rollback.add_reports(&mut batch);
         if !batch.is_empty() {
-            // After a failure of the disk, this node still responds from its memory.
+            // After a disk failure, this node still responds from memory.
             let _ = self.commit(batch);
         }
     }
@@ -341,7 +351,7 @@ mod tests {
         let mut batch = Batch::new();
         rollback.number_commit(&mut batch);
         let seq = storage.commit(batch, DurabilityLevel::Synced);
-        rollback.committed(seq);
+        rollback.track_commit(seq);
         let _ = disk.sync_up_to(seq);
         rollback.advance(seq);
     }
@@ -357,34 +367,36 @@ mod tests {
 
     #[test]
     fn reads_need_reports_from_half_the_nodes_or_the_own_region() {
-        let responses_by = |responders: &[u64], near: &[u64], reachable: &[u64]| {
+        let serves_reads = |responders: &[u64], near: &[u64], reachable: &[u64]| {
             let (_, mut rollback) = open(&MemoryDisk::new(), 1);
             rollback.set_verifiers(verifiers(near, &[2, 3, 4, 5, 6, 7]));
             for node in responders {
                 rollback.check_for_loss(NodeId(*node), 0);
             }
             let reachable = reachable.iter().copied().map(NodeId).collect();
-            rollback.verify_without_the_rest(&reachable);
+            rollback.verify_after_timeout(&reachable);
             rollback.state().serves_quorum_reads()
         };
-        assert!(!responses_by(&[], &[2, 3], &[]));
-        assert!(responses_by(&[2], &[2, 3], &[2]));
+        assert!(!serves_reads(&[], &[2, 3], &[]));
+        assert!(serves_reads(&[2], &[2, 3], &[2]));
         // Node 4 is reachable and has not responded. It may remember more commits.
-        assert!(!responses_by(&[2], &[2, 3], &[2, 4]));
-        assert!(!responses_by(&[4, 5], &[2, 3], &[4, 5]));
-        assert!(responses_by(&[4, 5, 6], &[2, 3], &[2, 4, 5, 6]));
+        assert!(!serves_reads(&[2], &[2, 3], &[2, 4]));
+        assert!(!serves_reads(&[4, 5], &[2, 3], &[4, 5]));
+        assert!(serves_reads(&[4, 5, 6], &[2, 3], &[2, 4, 5, 6]));
         // The only node of its region needs half of all others.
-        assert!(!responses_by(&[4, 5], &[], &[4, 5]));
+        assert!(!serves_reads(&[4, 5], &[], &[4, 5]));
     }
 
-    /// A node whose disk was rolled back hears of it from any node that remembers more. A mere
-    /// restart is not taken for a loss, and each loss is found once.
+    /// A rollback is detected through any peer that remembers a higher commit number. A plain
+    /// restart is not mistaken for a loss, and each loss is detected only once.
     #[test]
     fn a_rollback_is_detected_once() {
-        let (disk, me, peer) = (MemoryDisk::new(), NodeId(1), NodeId(2));
+        let disk = MemoryDisk::new();
+        let me = NodeId(1);
+        let peer = NodeId(2);
         let (_, mut witness) = open(&MemoryDisk::new(), 9);
         let mut detects_rollback = |rollback: &mut RollbackDetector, batch: &mut Batch| {
-            let before = witness.witness(Time(0), me, &rollback.commit_report());
+            let before = witness.record_peer_report(Time(0), me, &rollback.commit_report());
             let is_lost = rollback.check_for_loss(peer, before);
             if is_lost {
                 rollback.record_loss(before, batch);
@@ -413,7 +425,7 @@ mod tests {
         assert!(!detects_rollback(&mut restarted, &mut Batch::new()));
 
         let (mut storage, mut restored) = open(&copy, 3);
-        // The loss is found however much the node has written since.
+        // The loss is detected no matter how much the node has written since.
         for _ in 0..20 {
             write(&mut storage, &copy, &mut restored);
         }

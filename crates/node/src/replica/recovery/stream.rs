@@ -1,5 +1,5 @@
 //! The receiving side of bulk streaming: merges many records in one commit. `anti_entropy::stream`
-//! asks for them.
+//! requests them.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -11,14 +11,14 @@ use crate::replica::rows::{KeyRef, meta};
 use crate::replica::write::merge::{MergeBatch, MergeSource};
 
 impl<W> Replica<W> {
-    /// Whether the vnode may lack data, and has neither finished a stream nor found it needless.
+    /// Whether the vnode is incomplete, and has neither finished nor skipped its stream.
     pub(crate) fn needs_stream(&self, id: VnodeId) -> bool {
         let vnode = self.vnodes.get(&id);
         vnode.is_some_and(|vnode| vnode.is_incomplete && !vnode.is_filled)
     }
 
     /// Records that the vnode needs no stream, or has finished one.
-    pub(crate) fn mark_filled(&mut self, id: VnodeId) {
+    pub(crate) fn mark_stream_done(&mut self, id: VnodeId) {
         self.vnode_state(id).is_filled = true;
     }
 
@@ -28,29 +28,30 @@ impl<W> Replica<W> {
         meta::stream_position(self.storage(), id).ok()?
     }
 
-    /// Forgets the position, because the stream has ended.
+    /// Deletes the resume position of a finished stream.
     pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Rejection> {
         let mut batch = Batch::new();
         meta::delete_stream_position(id, &mut batch);
         self.commit(batch)
     }
 
-    /// Merges whole records of different keys, and stores the position after them in the same
-    /// commit. It skips keys that are corrupt here. The exchange after the stream finds these.
+    /// Merges whole records of distinct keys, and stores the resume position in the same commit.
+    /// Keys that are corrupt locally are left for the exchange that follows the stream.
     ///
     /// # Errors
-    /// A rejection, for example if the disk is full. The records before that one are stored then.
+    /// Fails if, for example, the disk is full. The preceding records have then been stored.
     pub(crate) fn merge_streamed(
         &mut self,
         id: VnodeId,
         records: &[KeyRecord],
     ) -> Result<(), Rejection> {
-        let (mut changes, mut merged) = (MergeBatch::default(), 0);
+        let mut changes = MergeBatch::default();
+        let mut merged = 0;
         let result = records.iter().try_for_each(|theirs| {
-            let at = KeyRef::new(id, theirs.bucket, &theirs.key);
+            let key_ref = KeyRef::new(id, theirs.bucket, &theirs.key);
             // A record that cannot be decoded is corrupt at the sender.
             if let Ok(incoming) = Record::decode(&theirs.record) {
-                match self.load_and_merge(at, &incoming, MergeSource::Replica, &mut changes) {
+                match self.load_and_merge(key_ref, &incoming, MergeSource::Replica, &mut changes) {
                     Ok(_) | Err(Rejection::Corrupt(_)) => {}
                     Err(rejection) => return Err(rejection),
                 }

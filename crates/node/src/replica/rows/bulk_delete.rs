@@ -1,7 +1,7 @@
 //! Bulk deletes in time slices, for dropped buckets and for vnodes that have moved away.
 //!
-//! Each range tombstone slows down reads, and causes a compaction. So few rows get point deletes,
-//! and only many rows get a range delete (decision 41).
+//! Each range tombstone slows down reads and triggers a compaction, so range deletes are used only
+//! for large numbers of rows, and point deletes otherwise (decision 41).
 
 use std::ops::{ControlFlow, Range};
 
@@ -13,17 +13,17 @@ use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::config::Limits;
 use crate::replica::rows::records;
-use crate::replica::rows::{Bounds, KeyRef, end_of, keys, prefetch, skip_corrupt, snapshots};
+use crate::replica::rows::{Bounds, KeyRef, keys, prefetch, prefix_end, skip_corrupt, snapshots};
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, UNIT_BYTES, cost};
 
-/// A scan of an index reads this many rows for one unit, because they are small.
+/// Index rows are small, so a scan reads this many per work unit.
 const INDEX_ROWS_PER_UNIT: usize = 4;
-/// A range delete in an index removes at least this many rows for each row that it writes again.
+/// A range delete in an index removes at least this many rows per row that it has to reinsert.
 const DELETED_PER_REWRITTEN: usize = 4;
 
-/// Deletes all rows with this prefix by one range delete.
+/// Deletes all rows with this prefix, using a single range delete.
 pub(super) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) {
-    let end = end_of(&prefix).expect("a prefix begins with a partition or a name");
+    let end = prefix_end(&prefix).expect("a prefix begins with a partition or a name");
     batch.delete_range(family, prefix, end);
 }
 
@@ -38,7 +38,7 @@ fn row_cost(family: Family, value: &[u8]) -> usize {
 /// Deletes the records of some buckets in one partition. A second pass deletes the remaining
 /// snapshots, whose heads were lost or removed by a range delete.
 ///
-/// *Invariant (R6):* a range of records has one partition and one bucket id, because the
+/// *Invariant (R6):* a range delete covers only one partition and one bucket id, because
 /// neighbouring buckets may belong to another keyspace.
 #[derive(Debug)]
 pub(crate) struct RecordDeletion {
@@ -46,7 +46,7 @@ pub(crate) struct RecordDeletion {
     family: Family,
     /// The keys that each pass covers.
     bounds: Bounds,
-    /// The rows that are left in this pass. `None` at the end.
+    /// The rows remaining in this pass. `None` when done.
     rest: Option<Bounds>,
     /// The bucket of the last point delete, and the number of its point deletes.
     deleted: Option<(BucketId, usize)>,
@@ -57,7 +57,7 @@ pub(crate) struct RecordDeletion {
 pub(crate) struct DeletionBatch {
     /// The records of the point deletes.
     pub(crate) records: Vec<DeletedRecord>,
-    /// The bucket of a range delete. The expiry index still has the rows of these records.
+    /// The bucket that was range-deleted, if any. Its rows are still in the expiry index.
     pub(crate) range: Option<BucketId>,
 }
 
@@ -87,7 +87,8 @@ impl RecordDeletion {
 
     /// Covers these bucket generations in a partition.
     pub(crate) fn of_buckets(partition: Partition, buckets: &Range<BucketId>) -> Self {
-        let [from, to] = [buckets.start, buckets.end].map(|id| keys::records_of(partition, id));
+        let from = keys::bucket_prefix(partition, buckets.start);
+        let to = keys::bucket_prefix(partition, buckets.end);
         Self::new(Family::Records, Bounds { from, to: Some(to) })
     }
 
@@ -95,9 +96,10 @@ impl RecordDeletion {
         self.rest.is_none()
     }
 
-    /// The rows that the next slice may read, whichever buckets it selects. `None` at the end.
+    /// The rows that the next slice may read, regardless of the selected buckets. `None` when done.
     pub(crate) fn scan_targets(&self, units: usize) -> Option<PrefetchTarget> {
-        let (family, bounds) = (self.family, self.rest.clone()?);
+        let family = self.family;
+        let bounds = self.rest.clone()?;
         Some(prefetch::range(
             family,
             bounds,
@@ -106,8 +108,8 @@ impl RecordDeletion {
         ))
     }
 
-    /// The rows that the next slice reads, with the rows of its records in the tombstone indexes of
-    /// the vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
+    /// The rows that the next slice reads: its records, their tombstone index rows in the vnodes
+    /// `with_tombstones`, and their leaves in the vnodes `with_leaves`.
     pub(crate) fn prefetch_targets(
         &self,
         with_tombstones: Vec<VnodeId>,
@@ -122,14 +124,14 @@ impl RecordDeletion {
             Family::Records,
             bounds,
             units,
-            move |row, record, more| {
-                if let Some((_, bucket, key)) = keys::of_record(row) {
+            move |row, record, extra_rows| {
+                if let Some((_, bucket, key)) = keys::parse_record(row) {
                     for vnode in &with_tombstones {
-                        let at = KeyRef::new(*vnode, bucket, key);
-                        more.push((Family::Tombstones, keys::tombstones(at)));
+                        let key_ref = KeyRef::new(*vnode, bucket, key);
+                        extra_rows.push((Family::Tombstones, keys::tombstones(key_ref)));
                     }
                     for vnode in &with_leaves {
-                        more.push(prefetch::leaf(KeyRef::new(*vnode, bucket, key)));
+                        extra_rows.push(prefetch::leaf(KeyRef::new(*vnode, bucket, key)));
                     }
                 }
                 REMOVAL_UNITS + cost(record)
@@ -141,7 +143,8 @@ impl RecordDeletion {
     /// bucket, a range delete removes the rest of it.
     ///
     /// # Errors
-    /// If the disk cannot be read now, or corrupt data cannot be skipped. Discard the batch then.
+    /// Fails on a transient read error, or on corrupt data that cannot be skipped. The caller must
+    /// then discard the batch.
     pub(crate) fn slice(
         &mut self,
         storage: &dyn Storage,
@@ -155,25 +158,26 @@ impl RecordDeletion {
             return Ok(found);
         };
         let mut units = units.saturating_sub(SEEK_UNITS);
-        let (mut deleted, mut next) = (self.deleted, None);
+        let mut deleted = self.deleted;
+        let mut next = None;
         // The storage key and the record of each point delete.
         let mut points: Vec<(Bytes, Bytes)> = Vec::new();
         let family = self.family;
-        let visited = storage.visit(family, from, to.as_deref(), &mut |at, record| {
-            let Some((partition, bucket, _)) = keys::of_record(at) else {
+        let visited = storage.visit(family, from, to.as_deref(), &mut |row, record| {
+            let Some((partition, bucket, _)) = keys::parse_record(row) else {
                 return ControlFlow::Continue(());
             };
             let count = deleted
-                .filter(|(of, _)| *of == bucket)
+                .filter(|(last_bucket, _)| *last_bucket == bucket)
                 .map_or(0, |(_, count)| count);
             let is_point = is_selected(bucket) && count < points_max;
             units = units.saturating_sub(row_cost(family, record));
             if is_point {
                 deleted = Some((bucket, count + 1));
-                points.push((Bytes::copy_from_slice(at), Bytes::copy_from_slice(record)));
+                points.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(record)));
                 units = units.saturating_sub(REMOVAL_UNITS);
             } else if is_selected(bucket) {
-                delete_prefix(family, keys::records_of(partition, bucket), batch);
+                delete_prefix(family, keys::bucket_prefix(partition, bucket), batch);
                 found.range = (family == Family::Records).then_some(bucket);
                 units = 0;
             }
@@ -181,37 +185,39 @@ impl RecordDeletion {
                 return ControlFlow::Continue(());
             }
             next = if is_point {
-                Some([at, &[0]].concat())
+                Some([row, &[0]].concat())
             } else {
-                end_of(&keys::records_of(partition, bucket))
+                prefix_end(&keys::bucket_prefix(partition, bucket))
             };
             ControlFlow::Break(())
         });
-        if let Some((at, after)) = skip_corrupt(visited, from)? {
-            // Storage may name the last readable record instead of the corrupt one.
-            let is_new = points.last().is_none_or(|(last, _)| *last != at);
-            if is_new && keys::of_record(&at).is_some_and(|(_, bucket, _)| is_selected(bucket)) {
-                points.push((at, Bytes::new()));
+        if let Some((row, after)) = skip_corrupt(visited, from)? {
+            // The error may name the last readable record instead of the corrupt one.
+            let is_new = points.last().is_none_or(|(last, _)| *last != row);
+            if is_new && keys::parse_record(&row).is_some_and(|(_, bucket, _)| is_selected(bucket))
+            {
+                points.push((row, Bytes::new()));
             }
             next = Some(after);
         }
-        for (at, mut record) in points {
-            let (_, bucket, key) = keys::of_record(&at).expect("the scan has parsed it");
-            batch.delete(family, at.clone());
+        for (row, mut record) in points {
+            let (_, bucket, key) = keys::parse_record(&row).expect("the scan has parsed it");
+            batch.delete(family, row.clone());
             if family == Family::Snapshots {
                 continue;
             }
             if snapshots::is_head(&record) {
-                record = snapshots::resolve_if_intact(storage, &at, &record)?.unwrap_or_default();
-                batch.delete(Family::Snapshots, at.clone());
+                record = snapshots::resolve_if_intact(storage, &row, &record)?.unwrap_or_default();
+                batch.delete(Family::Snapshots, row.clone());
             }
-            // The sweep deletes the rows of a corrupt record when their expiry times have passed.
+            // A corrupt record's expiry index rows are left for the sweep to delete when they
+            // expire.
             for expiry in Record::expiries_of(&record).unwrap_or_default() {
-                batch.delete(Family::Expiries, keys::expiry(expiry, &at));
+                batch.delete(Family::Expiries, keys::expiry(expiry, &row));
             }
             found.records.push(DeletedRecord {
                 bucket,
-                key: at.slice_ref(key),
+                key: row.slice_ref(key),
                 record,
             });
         }
@@ -228,17 +234,17 @@ impl RecordDeletion {
     }
 }
 
-/// Deletes rows that are scattered over an index, by one sequential scan. Leaves are in the order
-/// of hashes, and the expiry index is in the order of time.
+/// Deletes rows that are scattered across an index, in one sequential scan. They are scattered
+/// because leaves are sorted by hash, and the expiry index by time.
 #[derive(Debug)]
 pub(crate) struct IndexDeletion {
     family: Family,
-    /// The rows that are left. `None` at the end.
+    /// The remaining rows. `None` when done.
     rest: Option<Bounds>,
 }
 
 impl IndexDeletion {
-    /// Covers the expiry index from a position on.
+    /// Covers the expiry index, starting at `from`.
     pub(crate) fn of_expiries(from: Vec<u8>) -> Self {
         IndexDeletion {
             family: Family::Expiries,
@@ -250,12 +256,12 @@ impl IndexDeletion {
     pub(crate) fn of_leaves(partition: Partition) -> Self {
         IndexDeletion {
             family: Family::Trees,
-            // The leaves begin with the partition, as its records do.
+            // Leaf keys have the same partition prefix as record keys.
             rest: Some(records::of_partition(partition)),
         }
     }
 
-    /// Whether it covers leaves, and not the expiry index.
+    /// Whether this covers Merkle leaves rather than the expiry index.
     pub(crate) fn has_leaves(&self) -> bool {
         self.family == Family::Trees
     }
@@ -270,12 +276,13 @@ impl IndexDeletion {
         Some(prefetch::first_rows(self.family, self.rest.clone()?, count))
     }
 
-    /// Deletes the next selected rows, and returns their keys and values. The value of a corrupt
-    /// row is empty. If most rows are selected, the batch deletes their range and writes the others
-    /// again. So the caller must commit it before any other write.
+    /// Deletes the next selected rows, and returns their keys and values (empty for a corrupt row).
+    /// If most rows are selected, the batch uses a range delete and reinserts the others, so the
+    /// caller must commit it before any other write.
     ///
     /// # Errors
-    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    /// Fails without changing anything on a transient read error, or on corrupt data that cannot be
+    /// skipped.
     pub(crate) fn slice(
         &mut self,
         storage: &dyn Storage,
@@ -283,7 +290,9 @@ impl IndexDeletion {
         is_selected: impl Fn(&[u8], &[u8]) -> bool,
         batch: &mut Batch,
     ) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        let (mut selected, mut kept, mut next) = (Vec::new(), Vec::new(), None);
+        let mut selected = Vec::new();
+        let mut kept = Vec::new();
+        let mut next = None;
         let Some(Bounds { from, to }) = &self.rest else {
             return Ok(selected);
         };
@@ -306,7 +315,7 @@ impl IndexDeletion {
             ControlFlow::Break(())
         });
         if let Some((row, after)) = skip_corrupt(visited, from)? {
-            // Storage may name the last readable row instead of the corrupt one.
+            // The error may name the last readable row instead of the corrupt one.
             let is_new = selected.last().is_none_or(|(last, _)| *last < row);
             if is_new && is_selected(&row, &[]) {
                 selected.push((row, Bytes::new()));
@@ -320,9 +329,11 @@ impl IndexDeletion {
                     batch.put(self.family, row, value);
                 }
             }
-            _ => selected
-                .iter()
-                .for_each(|(row, _)| batch.delete(self.family, row.clone())),
+            _ => {
+                for (row, _) in &selected {
+                    batch.delete(self.family, row.clone());
+                }
+            }
         }
         self.rest = next.map(|from| Bounds {
             from,

@@ -1,4 +1,4 @@
-//! The marks of keys whose record is corrupt or lost.
+//! The marker rows for keys whose record is corrupt or lost.
 
 use std::ops::ControlFlow;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::{ScanRequest, VnodeId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
-use crate::replica::rows::{KeyRef, OwnedKey, end_of, keys};
+use crate::replica::rows::{KeyRef, OwnedKey, keys, prefix_end};
 
 /// Corruption that was found and is not reported yet.
 #[derive(Debug)]
@@ -27,7 +27,8 @@ pub(crate) enum CorruptionKind {
 
 /// Counts the marked keys.
 pub(crate) fn count(storage: &dyn Storage) -> Result<u64, StorageError> {
-    let (end, mut count) = (end_of(keys::CORRUPT), 0);
+    let end = prefix_end(keys::CORRUPT);
+    let mut count = 0;
     storage.visit(Family::Meta, keys::CORRUPT, end.as_deref(), &mut |_, _| {
         count += 1;
         ControlFlow::Continue(())
@@ -36,25 +37,30 @@ pub(crate) fn count(storage: &dyn Storage) -> Result<u64, StorageError> {
 }
 
 /// Whether a key is marked.
-pub(crate) fn contains(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, StorageError> {
-    Ok(storage.get(Family::Meta, &keys::corrupt(at))?.is_some())
+pub(crate) fn contains(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<bool, StorageError> {
+    Ok(storage
+        .get(Family::Meta, &keys::corrupt(key_ref))?
+        .is_some())
 }
 
 /// Whether a key in the range of a scan is marked.
-pub(crate) fn any_in(
+pub(crate) fn any_in_scan_range(
     storage: &dyn Storage,
     vnode: VnodeId,
     scan: &ScanRequest,
 ) -> Result<bool, StorageError> {
-    let row = |key: &[u8]| keys::corrupt(KeyRef::new(vnode, scan.bucket, key));
-    let to = scan.to.as_deref().map(row);
-    let to = to.or_else(|| end_of(&row(&[])));
-    let marks = storage.scan(Family::Meta, &row(&scan.from), to.as_deref(), 1)?;
+    let marker_row = |key: &[u8]| keys::corrupt(KeyRef::new(vnode, scan.bucket, key));
+    let to = scan
+        .to
+        .as_deref()
+        .map(marker_row)
+        .or_else(|| prefix_end(&marker_row(&[])));
+    let marks = storage.scan(Family::Meta, &marker_row(&scan.from), to.as_deref(), 1)?;
     Ok(!marks.is_empty())
 }
 
-/// At most `count` marked keys, beginning after `last`. The scan wraps around at the end. A
-/// malformed row is `None`.
+/// Returns up to `count` marked keys after `last`, wrapping around at the end. A malformed row
+/// yields `None`.
 pub(crate) fn next(
     storage: &dyn Storage,
     last: Option<KeyRef<'_>>,
@@ -64,20 +70,20 @@ pub(crate) fn next(
         Some(last) => [keys::corrupt(last), vec![0]].concat(),
         None => keys::CORRUPT.to_vec(),
     };
-    let end = end_of(keys::CORRUPT);
+    let end = prefix_end(keys::CORRUPT);
     let mut rows = storage.scan(Family::Meta, &from, end.as_deref(), count)?;
-    let left = count - rows.len();
-    rows.extend(storage.scan(Family::Meta, keys::CORRUPT, Some(&from), left)?);
+    let remaining = count - rows.len();
+    rows.extend(storage.scan(Family::Meta, keys::CORRUPT, Some(&from), remaining)?);
     let rows = rows.iter().map(|(row, _)| &row[keys::CORRUPT.len()..]);
     Ok(rows
-        .map(|row| Some(keys::of_tombstones(row)?.owned()))
+        .map(|row| Some(keys::parse_tombstone_row(row)?.owned()))
         .collect())
 }
 
-pub(crate) fn put(at: KeyRef<'_>, batch: &mut Batch) {
-    batch.put(Family::Meta, keys::corrupt(at), Bytes::new());
+pub(crate) fn put(key_ref: KeyRef<'_>, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::corrupt(key_ref), Bytes::new());
 }
 
-pub(crate) fn delete(at: KeyRef<'_>, batch: &mut Batch) {
-    batch.delete(Family::Meta, keys::corrupt(at));
+pub(crate) fn delete(key_ref: KeyRef<'_>, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::corrupt(key_ref));
 }

@@ -9,13 +9,13 @@ use quorate_ring::Partition;
 use quorate_storage::{Family, Storage, StorageError};
 
 use crate::replica::rows::records;
-use crate::replica::rows::{Bounds, after_corrupt, end_of, keys, snapshots};
+use crate::replica::rows::{Bounds, keys, prefix_end, resume_key_after_corruption, snapshots};
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A page ends when its records have this many bytes. A single record may be larger.
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Records that follow each other on the disk.
+/// Records that are adjacent on disk.
 #[derive(Debug, Default)]
 pub(crate) struct RecordPage {
     pub(crate) records: Vec<KeyRecord>,
@@ -28,11 +28,12 @@ pub(crate) struct RecordPage {
     pub(crate) has_gap: bool,
 }
 
-/// Reads records for about `units` units, from the storage key `from` on. A partition also has the
-/// records of other keyspaces, and of dropped buckets. `is_wanted` selects the buckets.
+/// Reads records for about `units` units of work, starting at the storage key `from`. `is_wanted`
+/// selects the buckets, because a partition also holds records of other keyspaces and of dropped
+/// buckets.
 ///
 /// # Errors
-/// If the disk cannot be read at the moment.
+/// Fails on a transient read error.
 pub(crate) fn read_page(
     storage: &dyn Storage,
     partition: Partition,
@@ -49,37 +50,42 @@ pub(crate) fn read_page(
         units = units.saturating_sub(SEEK_UNITS);
         let is_full = |units, page: &RecordPage| units == 0 || page.bytes >= PAGE_BYTES_MAX;
         let mut failure = None;
-        let visited = storage.visit(Family::Records, &from, end.as_deref(), &mut |at, record| {
-            let Some((_, bucket, key)) = keys::of_record(at) else {
-                return ControlFlow::Continue(());
-            };
-            units = units.saturating_sub(cost(record));
-            if !is_wanted(bucket) {
-                page.next = end_of(&keys::records_of(partition, bucket));
-                return ControlFlow::Break(());
-            }
-            page.bytes += at.len() + snapshots::total_bytes(record);
-            match snapshots::resolve_if_intact(storage, at, record) {
-                Ok(Some(record)) => page.records.push(KeyRecord {
-                    bucket,
-                    key: Bytes::copy_from_slice(key),
-                    record,
-                }),
-                Ok(None) => page.has_gap = true,
-                Err(error) => {
-                    failure = Some(error);
+        let visited = storage.visit(
+            Family::Records,
+            &from,
+            end.as_deref(),
+            &mut |row, record| {
+                let Some((_, bucket, key)) = keys::parse_record(row) else {
+                    return ControlFlow::Continue(());
+                };
+                units = units.saturating_sub(cost(record));
+                if !is_wanted(bucket) {
+                    page.next = prefix_end(&keys::bucket_prefix(partition, bucket));
                     return ControlFlow::Break(());
                 }
-            }
-            if !is_full(units, &page) {
-                return ControlFlow::Continue(());
-            }
-            page.next = Some([at, &[0]].concat());
-            ControlFlow::Break(())
-        });
+                page.bytes += row.len() + snapshots::total_bytes(record);
+                match snapshots::resolve_if_intact(storage, row, record) {
+                    Ok(Some(record)) => page.records.push(KeyRecord {
+                        bucket,
+                        key: Bytes::copy_from_slice(key),
+                        record,
+                    }),
+                    Ok(None) => page.has_gap = true,
+                    Err(error) => {
+                        failure = Some(error);
+                        return ControlFlow::Break(());
+                    }
+                }
+                if !is_full(units, &page) {
+                    return ControlFlow::Continue(());
+                }
+                page.next = Some([row, &[0]].concat());
+                ControlFlow::Break(())
+            },
+        );
         if let Err(StorageError::Corrupt { key, .. }) = &visited {
             page.has_gap = true;
-            page.next = after_corrupt(&from, key);
+            page.next = resume_key_after_corruption(&from, key);
             break;
         }
         failure.map_or(visited, Err)?;

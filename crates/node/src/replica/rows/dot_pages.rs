@@ -1,4 +1,4 @@
-//! The rows of the dots of a vnode. Each has one page of its clock, or of its adopted dots.
+//! The rows that store a vnode's dots. Each holds one page of its clock or of its adopted dots.
 
 use std::ops::ControlFlow;
 
@@ -7,7 +7,9 @@ use quorate_causal::PageId;
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
-use crate::replica::rows::{Bounds, DotKind, after_corrupt, keys, malformed, prefetch};
+use crate::replica::rows::{
+    Bounds, DotKind, keys, malformed, prefetch, resume_key_after_corruption,
+};
 
 /// A row that cannot be read or decoded.
 #[derive(Debug)]
@@ -27,17 +29,18 @@ impl CorruptPage {
 }
 
 /// Passes each readable page of a vnode to `load_page`, which returns whether the page is valid.
-/// Returns the other rows.
+/// Returns the unreadable and invalid pages.
 pub(crate) fn load(
     storage: &dyn Storage,
     vnode: VnodeId,
     mut load_page: impl FnMut(DotKind, PageId, &[u8]) -> bool,
 ) -> Result<Vec<CorruptPage>, StorageError> {
     let Bounds { from, to } = Bounds::of_prefix(keys::vnode_prefix(vnode));
-    let (mut corrupt, mut rest) = (Vec::new(), Some(from));
-    while let Some(from) = rest.take() {
+    let mut corrupt = Vec::new();
+    let mut resume_at = Some(from);
+    while let Some(from) = resume_at.take() {
         let visited = storage.visit(Family::Vnodes, &from, to.as_deref(), &mut |row, page| {
-            if !keys::of_dots_page(row).is_some_and(|(kind, id)| load_page(kind, id, page)) {
+            if !keys::parse_dots_page(row).is_some_and(|(kind, id)| load_page(kind, id, page)) {
                 corrupt.push(CorruptPage {
                     row: Bytes::copy_from_slice(row),
                     reason: "invalid vnode row".to_owned(),
@@ -47,7 +50,7 @@ pub(crate) fn load(
         });
         match visited {
             Err(StorageError::Corrupt { key, reason, .. }) => {
-                rest = after_corrupt(&from, &key);
+                resume_at = resume_key_after_corruption(&from, &key);
                 corrupt.push(CorruptPage { row: key, reason });
             }
             visited => visited?,
@@ -71,7 +74,7 @@ pub(crate) fn put(
     }
 }
 
-/// The first `count` pages of a vnode.
+/// Returns the prefetch target for a vnode's first `count` pages.
 pub(crate) fn prefetch_targets(vnode: VnodeId, count: usize) -> PrefetchTarget {
     let bounds = Bounds::of_prefix(keys::vnode_prefix(vnode));
     prefetch::first_rows(Family::Vnodes, bounds, count)

@@ -1,4 +1,4 @@
-//! The rows of hints, and the rows with their number and size for each target.
+//! The rows that store hints, and the per-target rows with their number and size.
 
 use std::ops::ControlFlow;
 
@@ -22,16 +22,16 @@ pub(crate) struct HintUsage {
     pub(crate) bytes: u64,
 }
 
-/// One hint as it is stored.
+/// A stored hint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Hint {
     /// The key of its row.
     pub(crate) row: Bytes,
-    /// The record to be handed over, encoded.
+    /// The encoded record to hand off.
     pub(crate) record: Bytes,
 }
 
-/// The parts of the key of a hint's row.
+/// The parsed storage key of a hint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct HintKey {
     pub(crate) target: NodeId,
@@ -43,8 +43,8 @@ pub(crate) struct HintKey {
 impl HintKey {
     /// Parses the key of a row. Returns `None` if it is not the key of a hint.
     pub(crate) fn parse(row: &[u8]) -> Option<Self> {
-        let (target, at) = keys::of_hint(row)?;
-        let (vnode, bucket, key) = at.owned();
+        let (target, key_ref) = keys::parse_hint(row)?;
+        let (vnode, bucket, key) = key_ref.owned();
         Some(HintKey {
             target,
             vnode,
@@ -54,9 +54,9 @@ impl HintKey {
     }
 }
 
-/// The key of the row with the hint of a key for a target.
-pub(crate) fn row_of(target: NodeId, at: KeyRef<'_>) -> Bytes {
-    keys::hint(target, at).into()
+/// Returns the storage key of a key's hint for `target`.
+pub(crate) fn row_of(target: NodeId, key_ref: KeyRef<'_>) -> Bytes {
+    keys::hint(target, key_ref).into()
 }
 
 /// The encoded record in a row.
@@ -64,10 +64,10 @@ pub(crate) fn get(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Re
     storage.get(Family::Hints, row).map_err(|e| unreadable(&e))
 }
 
-/// Stores a hint. `held` are the hints for its target afterwards.
-pub(crate) fn put(target: NodeId, hint: Hint, held: HintUsage, batch: &mut Batch) {
+/// Stores a hint, together with its target's updated `usage`.
+pub(crate) fn put(target: NodeId, hint: Hint, usage: HintUsage, batch: &mut Batch) {
     batch.put(Family::Hints, hint.row, hint.record);
-    put_usage(target, held, batch);
+    put_usage(target, usage, batch);
 }
 
 /// Deletes a hint. Call [`put_usage`] for its target next.
@@ -76,10 +76,10 @@ pub(crate) fn delete(row: Bytes, batch: &mut Batch) {
 }
 
 /// Stores the number and size of the hints for a target.
-pub(crate) fn put_usage(target: NodeId, held: HintUsage, batch: &mut Batch) {
+pub(crate) fn put_usage(target: NodeId, usage: HintUsage, batch: &mut Batch) {
     let row = keys::hint_usage(target);
-    if held.count > 0 {
-        let number = (u128::from(held.count) << 64) | u128::from(held.bytes);
+    if usage.count > 0 {
+        let number = (u128::from(usage.count) << 64) | u128::from(usage.bytes);
         batch.put(Family::Meta, row, number.to_be_bytes().to_vec());
     } else {
         batch.delete(Family::Meta, row);
@@ -90,22 +90,23 @@ pub(crate) fn put_usage(target: NodeId, held: HintUsage, batch: &mut Batch) {
 pub(crate) fn load_usage(
     storage: &dyn Storage,
 ) -> Result<SmallMap<NodeId, HintUsage>, StorageError> {
-    let (mut held, mut corrupt) = (SmallMap::new(), None);
+    let mut usage = SmallMap::new();
+    let mut corrupt = None;
     meta::visit_prefix(storage, keys::HINT_USAGE, |target, row| {
         let number: Result<[u8; 16], _> = row.try_into();
         match (<[u8; 8]>::try_from(target), number.map(u128::from_be_bytes)) {
             (Ok(target), Ok(number)) => {
-                let held_for = HintUsage {
+                let target_usage = HintUsage {
                     count: (number >> 64) as u64,
                     bytes: number as u64,
                 };
-                held.insert(NodeId(u64::from_be_bytes(target)), held_for);
+                usage.insert(NodeId(u64::from_be_bytes(target)), target_usage);
             }
             _ => corrupt = Some([keys::HINT_USAGE, target].concat()),
         }
     })?;
     match corrupt {
-        None => Ok(held),
+        None => Ok(usage),
         Some(row) => Err(malformed(Family::Meta, &row, "invalid hint count")),
     }
 }
@@ -119,8 +120,8 @@ pub(crate) struct HintPage {
     pub(crate) skipped: Option<StorageError>,
 }
 
-/// The next hints for `target`, beginning at the row `from`. Returns at most `count` hints, and
-/// stops after the hint that exceeds `bytes` bytes.
+/// Returns the next hints for `target`, starting at row `from`. Stops after `count` hints, or once
+/// their size reaches `bytes`.
 ///
 /// A corrupt hint is skipped and kept, because its data may become readable again. If a whole block
 /// of the disk is corrupt, this also skips the later hints of the same partition.
@@ -131,8 +132,10 @@ pub(crate) fn page(
     count: usize,
     bytes: usize,
 ) -> Result<HintPage, StorageError> {
-    let Bounds { from, to } = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
-    let (mut found, mut size, mut next) = (Vec::new(), 0, None);
+    let Bounds { from, to } = Bounds::of_prefix(keys::hint_prefix(target)).resumed_at(from);
+    let mut found = Vec::new();
+    let mut size = 0;
+    let mut next = None;
     let visited = storage.visit(Family::Hints, &from, to.as_deref(), &mut |row, record| {
         size += row.len() + record.len();
         found.push(Hint {
@@ -166,7 +169,7 @@ pub(crate) fn hint_prefetch_targets(
     count: usize,
     bytes: usize,
 ) -> PrefetchTarget {
-    let bounds = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
+    let bounds = Bounds::of_prefix(keys::hint_prefix(target)).resumed_at(from);
     let mut size = 0;
     prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
         size += row.len() + record.len();
@@ -174,7 +177,7 @@ pub(crate) fn hint_prefetch_targets(
     })
 }
 
-/// Visits the rows and records of the hints for all targets, from a position on.
+/// Visits the storage key and record of every hint for any target, starting at `from`.
 pub(crate) fn visit_all(
     storage: &dyn Storage,
     from: &[u8],
@@ -183,7 +186,7 @@ pub(crate) fn visit_all(
     storage.visit(Family::Hints, from, None, &mut visitor)
 }
 
-/// The rows that [`visit_all`] reads in `units` units.
+/// The rows that [`visit_all`] reads in `units` units of work.
 pub(crate) fn all_prefetch_targets(from: Vec<u8>, units: usize) -> PrefetchTarget {
     let bounds = Bounds { from, to: None };
     prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record))

@@ -1,4 +1,4 @@
-//! The rows of the leaves of Merkle trees. Each has the digest of the live values of one record.
+//! The Merkle leaf rows. Each holds the digest of one record's live values.
 //!
 //! The *header* of the record may follow the digest: the record without the data of its only value
 //! ([`quorate_crdt::header_of`]). An overwrite reads it instead of the record.
@@ -19,7 +19,7 @@ use crate::replica::units::SEEK_UNITS;
 
 const DIGEST_BYTES: usize = size_of::<Digest>();
 
-/// The place of a key in the Merkle tree of its vnode.
+/// The location of a key in its vnode's Merkle tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leaf<'a> {
     pub(crate) at: KeyRef<'a>,
@@ -35,10 +35,10 @@ impl<'a> Leaf<'a> {
 
     /// Parses the key of a row. Returns `None` if it is not the key of a leaf.
     pub(crate) fn parse(row: &'a [u8]) -> Option<Self> {
-        keys::of_leaf(row).map(|(at, position)| Leaf { at, position })
+        keys::parse_leaf(row).map(|(at, position)| Leaf { at, position })
     }
 
-    /// The key of its row.
+    /// Returns the leaf's storage key.
     pub(crate) fn row(self) -> Vec<u8> {
         keys::leaf(self.at, self.position)
     }
@@ -66,10 +66,10 @@ fn has_header(value: &[u8]) -> bool {
     value.len() > DIGEST_BYTES
 }
 
-/// The leaf to prefetch instead of a record, if it has a header.
-pub(crate) fn shortcut(at: KeyRef<'_>) -> PrefetchSkipRule {
+/// Returns the rule that skips prefetching a record if its leaf has a header.
+pub(crate) fn shortcut(key_ref: KeyRef<'_>) -> PrefetchSkipRule {
     PrefetchSkipRule {
-        row: prefetch::leaf(at),
+        row: prefetch::leaf(key_ref),
         suffices: has_header,
     }
 }
@@ -101,7 +101,7 @@ pub(super) fn put_with_header(
     batch.put(Family::Trees, leaf.row(), [&digest, &header[..]].concat());
 }
 
-/// Deletes the header of a leaf, if it has one. The digest stays.
+/// Removes the header from a leaf, if it has one, and keeps the digest.
 pub(super) fn delete_header(storage: &dyn Storage, leaf: Leaf<'_>, batch: &mut Batch) {
     let row = leaf.row();
     match storage.get(Family::Trees, &row) {
@@ -122,7 +122,7 @@ pub(crate) fn in_range(vnode: VnodeId, range: Range) -> Bounds {
     keys::leaves_in(vnode, range)
 }
 
-/// Visits the row and the digest of each of these leaves.
+/// Visits the storage key and digest of each leaf within the bounds.
 pub(crate) fn visit(
     storage: &dyn Storage,
     Bounds { from, to }: &Bounds,
@@ -133,16 +133,17 @@ pub(crate) fn visit(
     })
 }
 
-/// The first `count` of these leaves.
+/// Returns a prefetch target for the first `count` leaves in `bounds`.
 pub(crate) fn prefetch_targets(bounds: Bounds, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Trees, bounds, count)
 }
 
-/// The first of these leaves with their records, for `units` units.
+/// Returns a prefetch target for the first leaves in `bounds` and their records, up to `units`
+/// units of work.
 pub(crate) fn targets_with_records(bounds: Bounds, units: usize) -> PrefetchTarget {
-    prefetch::range(Family::Trees, bounds, units, |row, _, more| {
+    prefetch::range(Family::Trees, bounds, units, |row, _, extra_rows| {
         if let Some(leaf) = Leaf::parse(row) {
-            more.extend(prefetch::record(leaf.at));
+            extra_rows.extend(prefetch::record(leaf.at));
         }
         SEEK_UNITS
     })

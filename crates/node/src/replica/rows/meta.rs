@@ -1,5 +1,4 @@
-//! The rows with the state of the node itself: its layouts, its bucket table, its commit numbers,
-//! and a few facts about each vnode.
+//! The node's metadata rows: layouts, the bucket table, commit numbers and per-vnode markers.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +9,7 @@ use quorate_protocol::{
 use quorate_ring::{KeyspaceId, NodeId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
-use crate::replica::rows::{KeyRef, end_of, keys, malformed};
+use crate::replica::rows::{KeyRef, keys, malformed, prefix_end};
 use crate::small_map::SmallMap;
 
 /// The number of rows that [`visit_prefix`] reads at a time.
@@ -21,10 +20,11 @@ const PAGE: usize = 1024;
 /// The stored layout state. `None` on first start.
 ///
 /// # Errors
-/// A sentence, if the row cannot be read or decoded.
+/// Returns a message if the row cannot be read or decoded.
 pub(crate) fn layouts(storage: &dyn Storage) -> Result<Option<LiveLayouts>, String> {
-    let row = storage.get(Family::Meta, keys::LAYOUTS);
-    let row = row.map_err(|e| e.to_string())?;
+    let row = storage
+        .get(Family::Meta, keys::LAYOUTS)
+        .map_err(|e| e.to_string())?;
     row.map(|row| LiveLayouts::decode(&row)).transpose()
 }
 
@@ -35,10 +35,11 @@ pub(crate) fn put_layouts(layouts: &LiveLayouts, batch: &mut Batch) {
 /// What this node has promised and accepted in the Paxos vote on the next layout.
 ///
 /// # Errors
-/// A sentence, if the row cannot be read or decoded.
+/// Returns a message if the row cannot be read or decoded.
 pub(crate) fn promise(storage: &dyn Storage) -> Result<Option<Promise>, String> {
-    let row = storage.get(Family::Meta, keys::PROMISE);
-    let row = row.map_err(|e| e.to_string())?;
+    let row = storage
+        .get(Family::Meta, keys::PROMISE)
+        .map_err(|e| e.to_string())?;
     row.map(|row| Promise::decode(&row)).transpose()
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn delete_keyspace_purge(keyspace: KeyspaceId, batch: &mut Batch) {
 /// The entries of the bucket table.
 ///
 /// # Errors
-/// A sentence, if a row cannot be read or decoded.
+/// Returns a message if a row cannot be read or decoded.
 pub(crate) fn buckets(storage: &dyn Storage) -> Result<Vec<BucketEntry>, String> {
     let mut entries = Vec::new();
     let visited = visit_prefix(storage, keys::BUCKETS, |_, row| {
@@ -127,29 +128,29 @@ pub(crate) fn delete_bucket_purge(before: BucketId, batch: &mut Batch) {
 
 // ---- Lifecycle ----
 
-/// Where the layouts and the bucket table of a data directory come from.
+/// The origin of a data directory's layouts and bucket table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DataDirOrigin {
-    /// The directory started empty, and has not learned them yet.
+    /// The directory started empty, and has not yet learned the layouts and the bucket table.
     Empty,
-    /// The directory was restored from a copy, and has not learned them again.
+    /// The directory was restored from a copy, and has not yet relearned that metadata.
     Restored,
-    /// The node is a founder, has learned them from intact peers, or was forced to start.
+    /// The node is a founder, has learned the metadata from intact peers, or was forced to start.
     Intact,
     /// Like `Intact`, and `quorate create-cluster` has made this node the only founder so far.
     FirstFounder,
 }
 
-/// The durable part of a node's lifecycle state. The two optional fields hold the node's number of
-/// losses at the time, so each further loss invalidates them.
+/// The durable part of a node's lifecycle state. The two optional fields hold the node's loss count
+/// at the time of the event, so each further state loss invalidates them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LifecycleRow {
     /// The random id of the data directory.
     pub(crate) directory: u64,
     pub(crate) origin: DataDirOrigin,
-    /// When the node last learned the layouts and the bucket table.
+    /// The loss count when the node last learned the layouts and the bucket table.
     pub(crate) synced_after_losses: Option<u64>,
-    /// When the node last recovered its votes.
+    /// The loss count when the node last recovered its votes.
     pub(crate) recovered_after_losses: Option<u64>,
     /// The newest layout version under which the node may have cast a vote that it forgot.
     pub(crate) amnesia_up_to: u64,
@@ -157,35 +158,44 @@ pub(crate) struct LifecycleRow {
 
 /// The lifecycle row. `None` at the first start.
 pub(crate) fn lifecycle(storage: &dyn Storage) -> Result<Option<LifecycleRow>, StorageError> {
-    let decode = |row: &[u8]| {
-        let numbers = Vec::from_iter(row.as_chunks().0.iter().map(|n| u64::from_be_bytes(*n)));
-        let &[directory, origin, synced, recovered, amnesia_up_to] = numbers.first_chunk::<5>()?;
-        let origins = [
-            DataDirOrigin::Empty,
-            DataDirOrigin::Restored,
-            DataDirOrigin::Intact,
-            DataDirOrigin::FirstFounder,
-        ];
-        Some(LifecycleRow {
-            directory,
-            origin: origins.into_iter().find(|known| *known as u64 == origin)?,
-            synced_after_losses: synced.checked_sub(1),
-            recovered_after_losses: recovered.checked_sub(1),
-            amnesia_up_to,
-        })
+    let Some(row) = storage.get(Family::Meta, keys::LIFECYCLE)? else {
+        return Ok(None);
     };
-    let row = storage.get(Family::Meta, keys::LIFECYCLE)?;
-    let invalid = || malformed(Family::Meta, keys::LIFECYCLE, "invalid lifecycle row");
-    row.map(|row| decode(&row).ok_or_else(invalid)).transpose()
+    decode_lifecycle(&row)
+        .map(Some)
+        .ok_or_else(|| malformed(Family::Meta, keys::LIFECYCLE, "invalid lifecycle row"))
+}
+
+fn decode_lifecycle(row: &[u8]) -> Option<LifecycleRow> {
+    let numbers: Vec<_> = row
+        .as_chunks()
+        .0
+        .iter()
+        .map(|n| u64::from_be_bytes(*n))
+        .collect();
+    let &[directory, origin, synced, recovered, amnesia_up_to] = numbers.first_chunk::<5>()?;
+    let origins = [
+        DataDirOrigin::Empty,
+        DataDirOrigin::Restored,
+        DataDirOrigin::Intact,
+        DataDirOrigin::FirstFounder,
+    ];
+    Some(LifecycleRow {
+        directory,
+        origin: origins.into_iter().find(|known| *known as u64 == origin)?,
+        synced_after_losses: synced.checked_sub(1),
+        recovered_after_losses: recovered.checked_sub(1),
+        amnesia_up_to,
+    })
 }
 
 pub(crate) fn put_lifecycle(row: &LifecycleRow, batch: &mut Batch) {
-    let optional = |losses: Option<u64>| losses.map_or(0, |losses| losses + 1);
+    let encode_optional = |losses: Option<u64>| losses.map_or(0, |losses| losses + 1);
     let numbers = [
         row.directory,
         row.origin as u64,
-        optional(row.synced_after_losses),
-        optional(row.recovered_after_losses),
+        encode_optional(row.synced_after_losses),
+        encode_optional(row.recovered_after_losses),
         row.amnesia_up_to,
     ];
     batch.put(
@@ -216,29 +226,33 @@ pub(crate) fn put_first_directory(node: NodeId, directory: u64, batch: &mut Batc
 
 // ---- Wall clocks ----
 
-/// The majority of nodes that contradicts this node's wall clock. Empty if there is none.
+/// The majority of nodes that disagrees with this node's wall clock. Empty if there is none.
 pub(crate) fn outvoted_by(storage: &dyn Storage) -> Result<BTreeSet<NodeId>, StorageError> {
-    let row = storage.get(Family::Meta, keys::OUTVOTED_BY)?;
-    let row = row.unwrap_or_default();
+    let row = storage
+        .get(Family::Meta, keys::OUTVOTED_BY)?
+        .unwrap_or_default();
     let nodes = row.as_chunks().0.iter();
     Ok(nodes.map(|id| NodeId(u64::from_be_bytes(*id))).collect())
 }
 
 pub(crate) fn put_outvoted_by(majority: &BTreeSet<NodeId>, batch: &mut Batch) {
-    let row = Vec::from_iter(majority.iter().flat_map(|node| node.0.to_be_bytes()));
+    let row: Vec<_> = majority
+        .iter()
+        .flat_map(|node| node.0.to_be_bytes())
+        .collect();
     batch.put(Family::Meta, keys::OUTVOTED_BY, row);
 }
 
 // ---- Commit numbers ----
 
-/// What this node remembers of another node's commits.
+/// The commit numbers that this node remembers for a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PeerCommitState {
-    /// Identifies the latest known start of the other node.
+    /// The id of the peer's latest known run.
     pub(crate) open: u128,
-    /// The highest commit number from any earlier start.
+    /// The highest commit number from any earlier run.
     pub(crate) before: u64,
-    /// The highest commit number since the start that `open` identifies.
+    /// The highest commit number from the run that `open` identifies.
     pub(crate) number: u64,
 }
 
@@ -263,31 +277,32 @@ impl PeerCommitState {
 
 /// The number of the last commit.
 pub(crate) fn last_commit(storage: &dyn Storage) -> Result<u64, StorageError> {
-    number(storage, keys::COMMITS)
+    get_number(storage, keys::COMMITS)
 }
 
 pub(crate) fn put_last_commit(number: u64, batch: &mut Batch) {
     put_number(keys::COMMITS, number, batch);
 }
 
-/// How often this node has found that it had lost state.
+/// The number of state losses that this node has detected.
 pub(crate) fn losses(storage: &dyn Storage) -> Result<u64, StorageError> {
-    number(storage, keys::LOSSES)
+    get_number(storage, keys::LOSSES)
 }
 
 pub(crate) fn put_losses(losses: u64, batch: &mut Batch) {
     put_number(keys::LOSSES, losses, batch);
 }
 
-/// What this node remembers of the commits of each other node.
+/// Loads the commit numbers that this node remembers for each peer.
 pub(crate) fn peer_commits(
     storage: &dyn Storage,
 ) -> Result<SmallMap<NodeId, PeerCommitState>, StorageError> {
-    let (mut all, end) = (SmallMap::new(), end_of(keys::WITNESS));
+    let mut all = SmallMap::new();
+    let end = prefix_end(keys::WITNESS);
     for (key, row) in storage.scan(Family::Meta, keys::WITNESS, end.as_deref(), usize::MAX)? {
         let node = key[keys::WITNESS.len()..].try_into().ok();
         let (Some(node), Some(commit_state)) = (node, PeerCommitState::decode(&row)) else {
-            return Err(malformed(Family::Meta, &key, NOT_ABOUT_COMMITS));
+            return Err(malformed(Family::Meta, &key, INVALID_ROLLBACK_ROW));
         };
         all.insert(NodeId(u64::from_be_bytes(node)), commit_state);
     }
@@ -298,15 +313,15 @@ pub(crate) fn put_peer_commits(node: NodeId, commits: PeerCommitState, batch: &m
     batch.put(Family::Meta, keys::witness(node), commits.encode());
 }
 
-const NOT_ABOUT_COMMITS: &str = "invalid rollback detection row";
+const INVALID_ROLLBACK_ROW: &str = "invalid rollback detection row";
 
 /// The number in a row, or 0 if there is no row.
-fn number(storage: &dyn Storage, key: &[u8]) -> Result<u64, StorageError> {
+fn get_number(storage: &dyn Storage, key: &[u8]) -> Result<u64, StorageError> {
     let Some(row) = storage.get(Family::Meta, key)? else {
         return Ok(0);
     };
-    let bytes = <[u8; 8]>::try_from(&row[..]);
-    let bytes = bytes.map_err(|_| malformed(Family::Meta, key, NOT_ABOUT_COMMITS))?;
+    let bytes = <[u8; 8]>::try_from(&row[..])
+        .map_err(|_| malformed(Family::Meta, key, INVALID_ROLLBACK_ROW))?;
     Ok(u64::from_be_bytes(bytes))
 }
 
@@ -318,7 +333,7 @@ fn put_number(key: &'static [u8], number: u64, batch: &mut Batch) {
 
 /// The vnodes that may lack data.
 pub(crate) fn incomplete_vnodes(storage: &dyn Storage) -> Result<Vec<VnodeId>, StorageError> {
-    let end = end_of(keys::INCOMPLETE);
+    let end = prefix_end(keys::INCOMPLETE);
     let rows = storage.scan(Family::Meta, keys::INCOMPLETE, end.as_deref(), usize::MAX)?;
     let vnodes = rows.into_iter().map(|(key, _)| {
         let vnode = keys::vnode_of(&key[keys::INCOMPLETE.len()..]);
@@ -352,7 +367,7 @@ pub(crate) fn put_acceptor_row(vnode: VnodeId, row: &AcceptorRow, batch: &mut Ba
 }
 
 pub(crate) fn delete_acceptor_rows(batch: &mut Batch) {
-    let end = end_of(keys::ACCEPTOR).expect("the prefix is text");
+    let end = prefix_end(keys::ACCEPTOR).expect("the prefix is text");
     batch.delete_range(Family::Meta, keys::ACCEPTOR.to_vec(), end);
 }
 
@@ -364,7 +379,7 @@ pub(crate) fn stream_position(
     storage.get(Family::Meta, &keys::stream(vnode))
 }
 
-/// Stores that the stream to a vnode continues after the record of the key `last`.
+/// Stores the resume position of a vnode's stream, just after the key `last`.
 pub(crate) fn put_stream_position(last: KeyRef<'_>, batch: &mut Batch) {
     let next = [keys::record(last), vec![0]].concat();
     batch.put(Family::Meta, keys::stream(last.vnode), next);
@@ -374,8 +389,8 @@ pub(crate) fn delete_stream_position(vnode: VnodeId, batch: &mut Batch) {
     batch.delete(Family::Meta, keys::stream(vnode));
 }
 
-/// The nonce of the stored sums of Merkle trees. It exists only between a planned stop and the next
-/// start.
+/// The nonce that validates the stored Merkle tree hashes. It exists only between a clean shutdown
+/// and the next start.
 pub(crate) fn hashes_nonce(storage: &dyn Storage) -> Result<Option<Bytes>, StorageError> {
     storage.get(Family::Meta, keys::HASHES_NONCE)
 }
@@ -388,7 +403,8 @@ pub(crate) fn delete_hashes_nonce(batch: &mut Batch) {
     batch.delete(Family::Meta, keys::HASHES_NONCE);
 }
 
-/// The encoded sums of a vnode. `None` if they cannot be read, or were stored with another nonce.
+/// Returns a vnode's encoded Merkle tree hashes, or `None` if they are unreadable or have a
+/// different nonce.
 pub(crate) fn hashes(storage: &dyn Storage, vnode: VnodeId, nonce: &[u8]) -> Option<Bytes> {
     let row = storage.get(Family::Meta, &keys::hashes(vnode)).ok()??;
     row.starts_with(nonce).then(|| row.slice(nonce.len()..))
@@ -405,7 +421,7 @@ pub(super) fn visit_prefix(
     prefix: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]),
 ) -> Result<(), StorageError> {
-    let end = end_of(prefix);
+    let end = prefix_end(prefix);
     let mut from = prefix.to_vec();
     loop {
         let page = storage.scan(Family::Meta, &from, end.as_deref(), PAGE)?;

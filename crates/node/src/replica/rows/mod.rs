@@ -1,8 +1,8 @@
-//! The rows in storage. Only this folder names a column family or builds the key of a row.
+//! The storage rows. Only this module refers to column families or builds storage keys.
 //!
-//! Each file reads and writes one kind of row, and `keys` has the encoding of their keys. The
-//! functions take the storage or a batch, and know nothing about the state in memory. Other modules
-//! treat the key of a row as an opaque position, from which a scan can continue.
+//! Each submodule reads and writes one kind of row, and `keys` defines their key encodings. The
+//! functions take the storage or a batch, and know nothing about in-memory state. Other modules
+//! treat a storage key as an opaque position at which a scan can resume.
 //!
 //! *Invariant:* only [`records::put`] stores a record. It also updates the record's leaf, and its
 //! rows in the tombstone index and the expiry index.
@@ -23,15 +23,17 @@ pub(crate) mod snapshots;
 pub(crate) mod tombstone_index;
 pub(super) mod vnode_rows;
 
+use std::fmt::Display;
+
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Record};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
 use quorate_storage::{Family, RowRange, StorageError};
 
-/// One key of one vnode.
+/// Identifies a key within a vnode and bucket.
 pub(crate) type OwnedKey = (VnodeId, BucketId, Bytes);
 
-/// The borrowed form of a [`OwnedKey`].
+/// The borrowed form of an [`OwnedKey`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyRef<'a> {
     pub(crate) vnode: VnodeId,
@@ -44,7 +46,7 @@ impl<'a> KeyRef<'a> {
         KeyRef { vnode, bucket, key }
     }
 
-    /// The storage key of the key's record. It also identifies the record in memory.
+    /// Returns the record's storage key, which also identifies the record in memory.
     pub(crate) fn row(self) -> Vec<u8> {
         keys::record(self)
     }
@@ -64,20 +66,20 @@ pub(crate) enum DotKind {
 /// A range of rows.
 #[derive(Clone, Debug)]
 pub(crate) struct Bounds {
-    /// The first row.
+    /// The inclusive lower bound.
     pub(crate) from: Vec<u8>,
-    /// The first row after the range. `None` if there is no upper bound.
+    /// The exclusive upper bound, if any.
     pub(crate) to: Option<Vec<u8>>,
 }
 
 impl Bounds {
     /// All rows with this prefix.
     fn of_prefix(from: Vec<u8>) -> Self {
-        let to = end_of(&from);
+        let to = prefix_end(&from);
         Bounds { from, to }
     }
 
-    /// The rest of the range from a position on. Without a position, it is the whole range.
+    /// Returns the remainder of the range from `position`, or the whole range if that is `None`.
     pub(crate) fn resumed_at(self, position: Option<&[u8]>) -> Self {
         let from = position.map_or(self.from, <[u8]>::to_vec);
         Bounds { from, to: self.to }
@@ -94,7 +96,7 @@ impl Bounds {
 }
 
 /// The smallest key that is greater than all keys with this prefix. `None` if there is no such key.
-pub(crate) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -105,29 +107,28 @@ pub(crate) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// Returns the key from which a scan continues after corrupt data. The scan began at `from`, and
-/// storage reported the corruption at the key `corrupt`. `None` if the scan cannot get past it.
+/// Returns the key at which a scan that began at `from` can resume, after storage reported
+/// corruption at the key `corrupt`. Returns `None` if the scan cannot get past it.
 ///
-/// Storage may know only the last readable entry before the corruption, and reports that one. If
-/// the next scan begins right after that entry and fails at once, storage reports the key where it
-/// began. So `from` must not be the key of an entry. Otherwise, the two cases could not be
-/// distinguished.
-fn after_corrupt(from: &[u8], corrupt: &[u8]) -> Option<Vec<u8>> {
+/// Storage may report the last readable entry before the corruption instead. If the next scan
+/// begins right after that entry and fails immediately, storage reports its start key. To keep the
+/// two cases distinguishable, `from` must not be the key of an entry.
+fn resume_key_after_corruption(from: &[u8], corrupt: &[u8]) -> Option<Vec<u8>> {
     (corrupt > from).then(|| [corrupt, &[0]].concat())
 }
 
-/// Evaluates the result of a scan that began at `from`. If the scan stopped at an entry that cannot
-/// be read, returns the entry's key, and where to continue after it.
+/// Evaluates the result of a scan that began at `from`. If the scan stopped at a corrupt entry,
+/// returns that entry's key and the position at which to resume.
 ///
 /// # Errors
 ///
-/// The error of the scan, if it cannot get past the entry.
+/// Returns the scan's error if the entry cannot be skipped.
 pub(crate) fn skip_corrupt(
     visited: Result<(), StorageError>,
     from: &[u8],
 ) -> Result<Option<(Bytes, Vec<u8>)>, StorageError> {
     if let Err(StorageError::Corrupt { key, .. }) = &visited
-        && let Some(next) = after_corrupt(from, key)
+        && let Some(next) = resume_key_after_corruption(from, key)
     {
         return Ok(Some((key.clone(), next)));
     }
@@ -143,25 +144,32 @@ fn malformed(family: Family, row: &[u8], reason: &str) -> StorageError {
     }
 }
 
-/// The rejection for a stored value that does not belong to its bucket.
+/// The error for a record that a scan cannot decode. `row` is its storage key.
+pub(crate) fn record_decode_error(row: &[u8], error: impl Display) -> StorageError {
+    let reason = format!("cannot decode the record: {error}");
+    malformed(Family::Records, row, &reason)
+}
+
+/// The rejection for a stored value that cannot be decoded as its bucket's kind.
 pub(crate) fn corrupt(error: DecodeError) -> Rejection {
     Rejection::Corrupt(format!("cannot decode a stored value: {error}"))
 }
 
-/// Decodes a stored record. No bytes stand for an empty record.
+/// Decodes a stored record. An empty buffer represents an empty record.
 pub(crate) fn decode(stored: &Bytes) -> Result<Record, Rejection> {
     if stored.is_empty() {
         return Ok(Record::new());
     }
-    Record::decode(stored).map_err(undecodable)
+    Record::decode(stored).map_err(undecodable_record_rejection)
 }
 
-fn undecodable(error: DecodeError) -> Rejection {
+fn undecodable_record_rejection(error: DecodeError) -> Rejection {
     Rejection::Corrupt(format!("cannot decode a stored record: {error}"))
 }
 
-/// The rejection for a failed read of the disk. Return [`Rejection::Corrupt`] only for corruption,
-/// because callers then mark the key as corrupt, and it is repaired from other replicas.
+/// Converts a failed disk read into a rejection. Only real corruption may map to
+/// [`Rejection::Corrupt`], because callers then quarantine the key and repair it from other
+/// replicas.
 pub(crate) fn unreadable(error: &StorageError) -> Rejection {
     match error {
         StorageError::Corrupt { .. } => Rejection::Corrupt(error.to_string()),
@@ -170,7 +178,7 @@ pub(crate) fn unreadable(error: &StorageError) -> Rejection {
     }
 }
 
-/// Encodes a record for another node. An empty record becomes no bytes.
+/// Encodes a record for another node. An empty record is encoded as an empty buffer.
 pub(crate) fn encoded(record: &Record) -> Bytes {
     if record.is_empty() {
         Bytes::new()

@@ -1,35 +1,35 @@
 //! Computes the rows to prefetch for each kind of work. Decision 42 gives the reasons.
 //!
-//! *Invariant:* prefetch is only advisory. If work reads other rows than it has named, it only
-//! makes the node wait for the disk.
+//! *Invariant:* prefetching is only advisory. Reading a row that was not prefetched merely blocks
+//! the node on the disk.
 
 use std::ops::ControlFlow;
 
+use quorate_merkle::position;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::{Family, PrefetchRange, PrefetchSkipRule, PrefetchTarget, Row, snapshot_row};
 
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
-use crate::replica::rows::leaves::Leaf;
 use crate::replica::rows::records::of_partition_from;
-use crate::replica::rows::{Bounds, KeyRef, keys, snapshots, tombstone_index};
+use crate::replica::rows::{Bounds, KeyRef, keys, snapshots};
 use crate::replica::units::cost;
 
-/// The rows of a range, until their `cost` adds up to `units`. `cost` may name further rows.
-/// Heads are read with their snapshots.
+/// Returns a prefetch target for the rows of a range, until their `cost` adds up to `units`. The
+/// `cost` callback may add further rows to prefetch. Heads are read with their snapshots.
 pub(super) fn range(
     family: Family,
     Bounds { from, to }: Bounds,
     mut units: usize,
     mut cost: impl FnMut(&[u8], &[u8], &mut Vec<Row>) -> usize + Send + 'static,
 ) -> PrefetchTarget {
-    // Many scans look at one more row, to learn where to continue.
-    let guide = move |key: &[u8], value: &[u8], more: &mut Vec<Row>| {
+    // Many scans read one extra row to find their resume position.
+    let guide = move |key: &[u8], value: &[u8], extra_rows: &mut Vec<Row>| {
         if units == 0 {
             return ControlFlow::Break(());
         }
-        more.extend(snapshot_row(family, key, value));
-        units = units.saturating_sub(cost(key, value, more));
+        extra_rows.extend(snapshot_row(family, key, value));
+        units = units.saturating_sub(cost(key, value, extra_rows));
         ControlFlow::Continue(())
     };
     PrefetchTarget::Range(PrefetchRange {
@@ -41,12 +41,13 @@ pub(super) fn range(
     })
 }
 
-/// The first `count` rows of a range.
+/// Returns a prefetch target for the first `count` rows of a range.
 pub(super) fn first_rows(family: Family, bounds: Bounds, count: usize) -> PrefetchTarget {
     range(family, bounds, count, |_, _, _| 1)
 }
 
-/// The records of a partition from the storage key `from` on, for `units` units.
+/// Returns a prefetch target for a partition's records, starting at the storage key `from`, up to
+/// `units` units of work.
 pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> PrefetchTarget {
     let bounds = of_partition_from(partition, from);
     range(Family::Records, bounds, units, |_, record, _| cost(record))
@@ -68,34 +69,35 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> PrefetchTarget 
 
 /// The next `count` rows of a vnode's tombstone index, and their records.
 pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> PrefetchTarget {
-    let bounds = tombstone_index::bounds(vnode, from);
-    range(Family::Tombstones, bounds, count, |row, _, more| {
-        more.extend(keys::of_tombstones(row).into_iter().flat_map(record));
+    let bounds = keys::tombstone_index_bounds(vnode, from);
+    range(Family::Tombstones, bounds, count, |row, _, extra_rows| {
+        extra_rows.extend(keys::parse_tombstone_row(row).into_iter().flat_map(record));
         1
     })
 }
 
 /// The record of a key, and its row in the tombstone index.
-pub(crate) fn record(at: KeyRef<'_>) -> [Row; 2] {
+pub(crate) fn record(key_ref: KeyRef<'_>) -> [Row; 2] {
     [
-        (Family::Records, keys::record(at)),
-        (Family::Tombstones, keys::tombstones(at)),
+        (Family::Records, keys::record(key_ref)),
+        (Family::Tombstones, keys::tombstones(key_ref)),
     ]
 }
 
-/// The snapshot for a row that a scan of records has found, if it is a head.
+/// If a scanned record row is a head, returns the row of its snapshot.
 pub(crate) fn snapshot(row: &[u8], stored: &[u8]) -> Option<Row> {
     snapshot_row(Family::Records, row, stored)
 }
 
-/// The rule for a read of a key's digest, which needs no snapshot.
-pub(crate) fn digest_shortcut(at: KeyRef<'_>) -> PrefetchSkipRule {
-    PrefetchSkipRule::if_present((Family::Records, keys::record(at)))
+/// Returns the rule that skips prefetching the snapshot when only a key's digest is read.
+pub(crate) fn digest_skip_rule(key_ref: KeyRef<'_>) -> PrefetchSkipRule {
+    PrefetchSkipRule::if_present((Family::Records, keys::record(key_ref)))
 }
 
 /// The row of a key's leaf.
-pub(crate) fn leaf(at: KeyRef<'_>) -> Row {
-    (Family::Trees, Leaf::of(at).row())
+pub(crate) fn leaf(key_ref: KeyRef<'_>) -> Row {
+    let position = position(&key_ref.bucket.0, key_ref.key);
+    (Family::Trees, keys::leaf(key_ref, position))
 }
 
 /// Keys, each with its bucket.
@@ -103,21 +105,23 @@ pub(crate) trait KeyIterator<'a>: IntoIterator<Item = (BucketId, &'a [u8])> {}
 
 impl<'a, T: IntoIterator<Item = (BucketId, &'a [u8])>> KeyIterator<'a> for T {}
 
-/// Wants these rows.
+/// Converts rows into prefetch targets.
 pub(crate) fn prefetch_targets(rows: impl IntoIterator<Item = Row>) -> Vec<PrefetchTarget> {
     rows.into_iter().map(PrefetchTarget::Row).collect()
 }
 
-/// The rows of the hints of these keys for these targets.
+/// Returns the hint rows of these keys for each of the target nodes.
 pub(crate) fn hint_rows<'a>(
     targets: &[NodeId],
     vnode: VnodeId,
     keys: impl KeyIterator<'a>,
 ) -> Vec<Row> {
-    let of_key = |(bucket, key): (BucketId, &'a [u8])| {
-        let at = KeyRef::new(vnode, bucket, key);
-        let row = move |target: &NodeId| (Family::Hints, keys::hint(*target, at));
-        targets.iter().map(row)
-    };
-    keys.into_iter().flat_map(of_key).collect()
+    let mut rows = Vec::new();
+    for (bucket, key) in keys {
+        let key_ref = KeyRef::new(vnode, bucket, key);
+        for target in targets {
+            rows.push((Family::Hints, keys::hint(*target, key_ref)));
+        }
+    }
+    rows
 }

@@ -1,10 +1,9 @@
-//! The rows of records, and the rows that are written with them.
+//! The record rows, and the index rows that are written with them.
 
-use std::fmt::Display;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Digest, Record, RecordDiff, Sibling};
+use quorate_causal::{Digest, Record, RecordDiff};
 use quorate_crdt::totals_bytes;
 use quorate_protocol::{BucketId, Rejection};
 use quorate_ring::Partition;
@@ -17,29 +16,29 @@ use crate::replica::head::Head;
 use crate::replica::rows::leaves::{self, Leaf};
 use crate::replica::rows::snapshots;
 use crate::replica::rows::{
-    Bounds, KeyRef, decode, end_of, expiry_index, keys, malformed, tombstone_index, unreadable,
+    Bounds, KeyRef, decode, expiry_index, keys, prefix_end, tombstone_index, unreadable,
 };
 use crate::replica::units::value_bytes;
 
-/// The record of a key. It is empty if the key has none.
+/// Loads a key's record, which is empty if the key has none.
 ///
 /// # Errors
-/// A rejection. It is [`Rejection::Corrupt`] only if the record itself is corrupt.
-pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Rejection> {
-    get_at(storage, &keys::record(at))
+/// Fails with [`Rejection::Corrupt`] only if the record itself is corrupt.
+pub(crate) fn get(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Record, Rejection> {
+    get_at(storage, &keys::record(key_ref))
 }
 
-/// The encoded record of a key. It has no bytes if the key has no record.
+/// Loads a key's encoded record, which is an empty buffer if the key has none.
 ///
 /// # Errors
-/// As for [`get`]. So a replica notices corruption before it sends a record.
-pub(crate) fn get_encoded(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Bytes, Rejection> {
-    let row = keys::record(at);
-    encoded_of(storage, &row, get_bytes(storage, &row)?.unwrap_or_default())
+/// As for [`get`]. The record is decoded, so that corruption is detected before it is sent.
+pub(crate) fn get_encoded(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Bytes, Rejection> {
+    let row = keys::record(key_ref);
+    resolve_encoded(storage, &row, get_bytes(storage, &row)?.unwrap_or_default())
 }
 
 /// Like [`get_encoded`], for a row that was just read.
-pub(crate) fn encoded_of(
+pub(crate) fn resolve_encoded(
     storage: &dyn Storage,
     row: &[u8],
     stored: Bytes,
@@ -55,9 +54,9 @@ pub(crate) fn encoded_of(
 /// The readable part of a corrupt record: the writes since its snapshot, if it has a head.
 ///
 /// # Errors
-/// If the disk cannot be read at the moment.
-pub(crate) fn salvage(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, Rejection> {
-    let stored = match get_bytes(storage, &keys::record(at)) {
+/// Fails on a transient read error.
+pub(crate) fn salvage(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Record, Rejection> {
+    let stored = match get_bytes(storage, &keys::record(key_ref)) {
         Err(Rejection::Corrupt(_)) => None,
         stored => stored?,
     };
@@ -70,8 +69,8 @@ pub(crate) fn salvage(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Record, R
 ///
 /// # Errors
 /// As for [`get`].
-pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Rejection> {
-    let stored = get_bytes(storage, &keys::record(at))?.unwrap_or_default();
+pub(crate) fn digest(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Digest, Rejection> {
+    let stored = get_bytes(storage, &keys::record(key_ref))?.unwrap_or_default();
     if stored.is_empty() {
         return Ok(Record::new().digest());
     }
@@ -81,8 +80,13 @@ pub(crate) fn digest(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Digest, Re
     Record::digest_of(&stored, 0).map_err(|error| Rejection::Corrupt(error.to_string()))
 }
 
-/// Like [`get`], by the storage key of the record.
-pub(super) fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
+/// Loads the record that an expiry index row points to. It is empty if it was deleted.
+pub(crate) fn get_by_expiry_row(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
+    get_at(storage, keys::record_of_expiry(row).unwrap_or_default())
+}
+
+/// Like [`get`], but takes the record's storage key.
+fn get_at(storage: &dyn Storage, row: &[u8]) -> Result<Record, Rejection> {
     record_of(storage, row, &get_bytes(storage, row)?.unwrap_or_default())
 }
 
@@ -95,8 +99,8 @@ fn record_of(storage: &dyn Storage, row: &[u8], stored: &Bytes) -> Result<Record
     }
 }
 
-/// The record with this head, for the cache. It is decoded from a copy of the snapshot, because the
-/// engine's buffer counts as the memory of a read in progress.
+/// Loads the record with this head for the cache. It is decoded from a copy of the snapshot,
+/// because the engine's buffer is accounted as memory of an in-flight read.
 pub(crate) fn get_detached(
     storage: &dyn Storage,
     row: &[u8],
@@ -106,7 +110,7 @@ pub(crate) fn get_detached(
         .map_err(|e| unreadable(&e))
 }
 
-/// The row with this storage key: an encoded record, or a [`Head`].
+/// Reads the raw row with this storage key, which is an encoded record or a [`Head`].
 pub(crate) fn get_bytes(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Rejection> {
     let stored = storage.get(Family::Records, row);
     stored.map_err(|e| unreadable(&e))
@@ -148,7 +152,7 @@ impl RecordIndexInfo {
     pub(crate) fn updated(&self, record: &Record, diff: &RecordDiff) -> RecordIndexInfo {
         let digest = self
             .digest
-            .unwrap_or_else(Digest::of_nothing)
+            .unwrap_or_else(Digest::empty)
             .updated(&diff.old, diff.delta.live());
         let mut changed = diff.old.iter().chain(diff.delta.live());
         let expiries = if changed.any(|sibling| sibling.expiry.at_ms().is_some()) {
@@ -170,27 +174,27 @@ impl RecordIndexInfo {
         totals_bytes: usize,
     ) -> RecordIndexInfo {
         let mut live = record.live().iter();
-        let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         RecordIndexInfo {
             digest: (!record.live().is_empty()).then_some(digest),
             items: item_count(record),
             totals_bytes,
             needs_purge: record.needs_purge(),
             allows_header: !record.needs_purge() && quorate_crdt::sole_value(record).is_some(),
-            is_non_expiring: expiries.is_empty() && live.any(is_value),
+            is_non_expiring: expiries.is_empty()
+                && live.any(|s| !quorate_crdt::is_removal(&s.payload)),
             expiries,
         }
     }
 
-    /// The shape to assume for a damaged record that `record` replaces. With it, [`put`] writes the
-    /// row in the tombstone index again, and the caller must write the leaf afterwards. `known` is
+    /// The properties to assume for a damaged record that `record` replaces. They make [`put`]
+    /// rewrite the tombstone index row, and the caller must write the leaf afterwards. `known` is
     /// the readable part of the damaged record.
-    pub(crate) fn of_damaged(known: &Record, record: &Record) -> RecordIndexInfo {
+    pub(crate) fn for_damaged_record(known: &Record, record: &Record) -> RecordIndexInfo {
         let after = RecordIndexInfo::of(record);
         RecordIndexInfo {
             needs_purge: !after.needs_purge,
             expiries: expiry_index::times_of(known),
-            // It may have a snapshot.
+            // The damaged record may have a snapshot.
             items: usize::MAX,
             ..after
         }
@@ -231,7 +235,8 @@ fn item_count(record: &Record) -> usize {
         .sum()
 }
 
-/// The sizes from which a record gets optional rows. See [`Limits`](crate::config::Limits).
+/// The size thresholds for storing a record's header and snapshot. See
+/// [`Limits`](crate::config::Limits).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RowThresholds {
     pub(crate) header_value_bytes_min: usize,
@@ -249,7 +254,7 @@ pub(crate) struct RecordUpdate<'a> {
     pub(crate) incremental: Option<(&'a [u8], &'a RecordDiff)>,
 }
 
-/// What [`put`] has written. The state in memory must follow it.
+/// Describes what [`put`] has written, so that the caller can update its in-memory state.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct PutResult<'a> {
@@ -260,8 +265,8 @@ pub(crate) struct PutResult<'a> {
     pub(crate) leaf: Option<Leaf<'a>>,
     /// The expiry times that are new in the expiry index.
     pub(crate) new_expiries: Vec<u64>,
-    /// Whether the garbage collection must visit the vnode: the record has a row in the tombstone
-    /// index.
+    /// Whether the record has a tombstone index row, so that garbage collection must visit the
+    /// vnode.
     pub(crate) is_indexed: bool,
 }
 
@@ -272,44 +277,50 @@ pub(crate) struct PutResult<'a> {
 /// vnode (`vnode_rows`).
 pub(crate) fn put<'a>(
     storage: &dyn Storage,
-    at: KeyRef<'a>,
+    key_ref: KeyRef<'a>,
     update: RecordUpdate<'_>,
     thresholds: RowThresholds,
     batch: &mut Batch,
 ) -> PutResult<'a> {
-    let (row, before, record) = (keys::record(at), update.before, update.record);
+    let row = keys::record(key_ref);
+    let before = update.before;
+    let record = update.record;
     let after = match update.incremental {
         Some((_, diff)) => before.updated(record, diff),
         None => RecordIndexInfo::of(record),
     };
-    let is_in = |all: &[u64], expiry: &u64| all.binary_search(expiry).is_ok();
-    let gone = before.expiries.iter();
-    for gone in gone.filter(|d| !is_in(&after.expiries, d)) {
-        batch.delete(Family::Expiries, keys::expiry(*gone, &row));
+    for expiry in &before.expiries {
+        if after.expiries.binary_search(expiry).is_err() {
+            batch.delete(Family::Expiries, keys::expiry(*expiry, &row));
+        }
     }
-    let new = after.expiries.iter().copied();
-    let new_expiries: Vec<u64> = new.filter(|d| !is_in(&before.expiries, d)).collect();
-    expiry_index::put(at, &new_expiries, batch);
+    let new_expiries: Vec<u64> = after
+        .expiries
+        .iter()
+        .copied()
+        .filter(|expiry| before.expiries.binary_search(expiry).is_err())
+        .collect();
+    expiry_index::put(key_ref, &new_expiries, batch);
     let head = put_data(row, update, thresholds.snapshot_items_min, batch);
-    let leaf = (before.digest != after.digest).then(|| Leaf::of(at));
+    let leaf = (before.digest != after.digest).then(|| Leaf::of(key_ref));
     if leaf.is_some() || before.allows_header || after.allows_header {
         let has_header =
             after.allows_header && value_bytes(record) >= thresholds.header_value_bytes_min;
         let header = has_header.then(|| quorate_crdt::header_of(record));
-        let leaf = leaf.unwrap_or_else(|| Leaf::of(at));
+        let leaf = leaf.unwrap_or_else(|| Leaf::of(key_ref));
         leaves::put_with_header(leaf, after.digest, header.flatten().as_ref(), batch);
     } else if before.digest.is_none() && !before.needs_purge {
         // The disk may have lost the record. Its header would then lack the new tombstones.
-        leaves::delete_header(storage, Leaf::of(at), batch);
+        leaves::delete_header(storage, Leaf::of(key_ref), batch);
     }
     let mut is_indexed = after.needs_purge;
     if before.needs_purge != after.needs_purge {
         // The garbage collection may also need the row for a value that has expired.
         is_indexed |= !after.expiries.is_empty();
         if is_indexed {
-            tombstone_index::put_unmarked(at, batch);
+            tombstone_index::put_unmarked(key_ref, batch);
         } else {
-            batch.delete(Family::Tombstones, keys::tombstones(at));
+            batch.delete(Family::Tombstones, keys::tombstones(key_ref));
         }
     }
     PutResult {
@@ -349,10 +360,10 @@ fn put_data(
 
 /// All records of a partition.
 pub(crate) fn of_partition(partition: Partition) -> Bounds {
-    Bounds::of_prefix(keys::records_in(partition))
+    Bounds::of_prefix(keys::partition_prefix(partition))
 }
 
-/// The same from the storage key `from` on. An earlier key stands for the first record.
+/// A partition's records from the storage key `from`, which is clamped to the partition's start.
 pub(super) fn of_partition_from(partition: Partition, from: &[u8]) -> Bounds {
     let mut bounds = of_partition(partition);
     if *from > *bounds.from {
@@ -370,7 +381,7 @@ pub(crate) fn visit(
     storage.visit_range(Family::Records, range, &mut visitor)
 }
 
-/// The records in a range, until `guide` stops the prefetch.
+/// Returns a prefetch target for the records in a range, until `guide` stops the prefetch.
 pub(crate) fn prefetch_targets(
     bounds: Bounds,
     reverse: bool,
@@ -385,12 +396,6 @@ pub(crate) fn prefetch_targets(
     })
 }
 
-/// The error for a record that a scan cannot decode. `row` is its storage key.
-pub(crate) fn decode_error(row: &[u8], error: impl Display) -> StorageError {
-    let reason = format!("cannot decode the record: {error}");
-    malformed(Family::Records, row, &reason)
-}
-
 /// The records of one bucket generation in one partition.
 #[derive(Clone, Debug)]
 pub(crate) struct BucketRecordRange {
@@ -399,19 +404,21 @@ pub(crate) struct BucketRecordRange {
 
 impl BucketRecordRange {
     pub(crate) fn new(partition: Partition, bucket: BucketId) -> Self {
-        let prefix = keys::records_of(partition, bucket);
+        let prefix = keys::bucket_prefix(partition, bucket);
         BucketRecordRange { prefix }
     }
 
-    /// The rows of the keys that are at least `from`, and less than `to`.
+    /// Returns the storage bounds for the keys in `from..to`.
     pub(crate) fn bounds(&self, from: &[u8], to: Option<&[u8]>) -> Bounds {
         Bounds {
             from: self.row(from),
-            to: to.map(|to| self.row(to)).or_else(|| end_of(&self.prefix)),
+            to: to
+                .map(|to| self.row(to))
+                .or_else(|| prefix_end(&self.prefix)),
         }
     }
 
-    /// The key of the record in one of these rows.
+    /// Extracts the client's key from a storage key in this range.
     pub(crate) fn key_of<'a>(&self, row: &'a [u8]) -> &'a [u8] {
         &row[self.prefix.len()..]
     }
@@ -423,7 +430,7 @@ impl BucketRecordRange {
     ) -> Result<Option<Bytes>, Rejection> {
         let row = self.row(key);
         get_bytes(storage, &row)?
-            .map(|stored| encoded_of(storage, &row, stored))
+            .map(|stored| resolve_encoded(storage, &row, stored))
             .transpose()
     }
 

@@ -1,4 +1,4 @@
-//! The rows of residual tombstones. Each has the dots of one key.
+//! The residual tombstone rows. Each holds the dots of one key.
 
 use std::ops::ControlFlow;
 
@@ -17,45 +17,46 @@ pub(crate) struct Page {
 }
 
 /// The residual tombstones of a key.
-pub(crate) fn get(storage: &dyn Storage, at: KeyRef<'_>) -> Result<DotSet, StorageError> {
-    let (family, row) = row_of(at);
+pub(crate) fn get(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<DotSet, StorageError> {
+    let (family, row) = row_of(key_ref);
     match storage.get(family, &row)? {
-        Some(dots) => DotSet::decode(&dots).map_err(|_| not_a_row(&row)),
+        Some(dots) => DotSet::decode(&dots).map_err(|_| invalid_row_error(&row)),
         None => Ok(DotSet::new()),
     }
 }
 
-pub(crate) fn put(at: KeyRef<'_>, dots: &DotSet, batch: &mut Batch) {
-    let (family, row) = row_of(at);
+pub(crate) fn put(key_ref: KeyRef<'_>, dots: &DotSet, batch: &mut Batch) {
+    let (family, row) = row_of(key_ref);
     batch.put(family, row, dots.encode());
 }
 
-pub(crate) fn delete(at: KeyRef<'_>, batch: &mut Batch) {
-    let (family, row) = row_of(at);
+pub(crate) fn delete(key_ref: KeyRef<'_>, batch: &mut Batch) {
+    let (family, row) = row_of(key_ref);
     batch.delete(family, row);
 }
 
-/// The row of a key.
-pub(crate) fn row_of(at: KeyRef<'_>) -> Row {
-    (Family::Purged, keys::residual_tombstones(at))
+/// Returns the row that stores a key's residual tombstones.
+pub(crate) fn row_of(key_ref: KeyRef<'_>) -> Row {
+    (Family::Purged, keys::residual_tombstones(key_ref))
 }
 
-/// The rows of all vnodes.
+/// The bounds of the residual tombstone rows of all vnodes.
 pub(crate) fn all() -> Bounds {
     Bounds::of_prefix(keys::RESIDUAL_TOMBSTONES.to_vec())
 }
 
-/// The rows of one vnode.
+/// The bounds of one vnode's residual tombstone rows.
 pub(crate) fn of_vnode(vnode: VnodeId) -> Bounds {
     Bounds::of_prefix(keys::residual_tombstones_in(vnode))
 }
 
-/// Whether a position is among the rows of this vnode, and not in the tombstone index.
-pub(crate) fn has_position(vnode: VnodeId, position: &[u8]) -> bool {
+/// Whether a resume position lies in this vnode's residual tombstones, as opposed to its tombstone
+/// index.
+pub(crate) fn contains_position(vnode: VnodeId, position: &[u8]) -> bool {
     position.starts_with(&keys::residual_tombstones_in(vnode))
 }
 
-/// Reads these rows until `visitor` says to stop. Returns the position from which to continue then.
+/// Visits the rows within the bounds. If `visitor` breaks, returns the position at which to resume.
 pub(crate) fn visit(
     storage: &dyn Storage,
     Bounds { from, to }: &Bounds,
@@ -63,12 +64,12 @@ pub(crate) fn visit(
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let mut next = Ok(None);
     storage.visit(Family::Purged, from, to.as_deref(), &mut |row, dots| {
-        let at = keys::of_tombstones(&row[keys::RESIDUAL_TOMBSTONES.len()..]);
-        let (Some(at), Ok(dots)) = (at, DotSet::decode(dots)) else {
-            next = Err(not_a_row(row));
+        let key_ref = keys::parse_tombstone_row(&row[keys::RESIDUAL_TOMBSTONES.len()..]);
+        let (Some(key_ref), Ok(dots)) = (key_ref, DotSet::decode(dots)) else {
+            next = Err(invalid_row_error(row));
             return ControlFlow::Break(());
         };
-        let flow = visitor(at.owned(), dots);
+        let flow = visitor(key_ref.owned(), dots);
         if flow.is_break() {
             next = Ok(Some([row, &[0]].concat()));
         }
@@ -77,15 +78,15 @@ pub(crate) fn visit(
     next
 }
 
-/// The first `count` of these rows, and at least one.
+/// Reads the first `count` rows in `bounds`. A `count` of 0 is treated as 1.
 pub(crate) fn page(
     storage: &dyn Storage,
     bounds: &Bounds,
     count: usize,
 ) -> Result<Page, StorageError> {
     let mut rows = Vec::new();
-    let next = visit(storage, bounds, |at, dots| {
-        rows.push((at, dots));
+    let next = visit(storage, bounds, |key, dots| {
+        rows.push((key, dots));
         if rows.len() < count {
             ControlFlow::Continue(())
         } else {
@@ -100,6 +101,6 @@ pub(crate) fn prefetch_targets(bounds: Bounds, count: usize) -> PrefetchTarget {
     prefetch::first_rows(Family::Purged, bounds, count)
 }
 
-fn not_a_row(row: &[u8]) -> StorageError {
+fn invalid_row_error(row: &[u8]) -> StorageError {
     malformed(Family::Purged, row, "invalid residual tombstone row")
 }

@@ -1,8 +1,8 @@
 //! The two rows of a large record: a *snapshot*, and a *head* with the join of all later deltas
 //! (decision 63). The record is the merge of both.
 //!
-//! The head takes the record's place in [`Family::Records`], and has the checksum of its snapshot.
-//! A head without that snapshot is corrupt (rule R18), and a snapshot without a head is ignored. So
+//! The head takes the record's place in [`Family::Records`], and contains its snapshot's checksum.
+//! A head without that snapshot is corrupt (rule R18), and a snapshot without a head is ignored, so
 //! the loss of either row never looks like an older version of the record.
 
 use std::borrow::Cow;
@@ -12,9 +12,9 @@ use quorate_causal::{Record, RecordDiff};
 use quorate_storage::{Batch, Family, HEAD_FORMAT, Storage, StorageError};
 
 use crate::replica::head::{Checksum, Head};
-use crate::replica::rows::{malformed, records};
+use crate::replica::rows::{malformed, record_decode_error};
 
-/// Whether a row of [`Family::Records`] is a head. No encoded record has its first byte.
+/// Whether a row of [`Family::Records`] is a head. No encoded record starts with the same byte.
 pub(crate) fn is_head(stored: &[u8]) -> bool {
     stored.first() == Some(&HEAD_FORMAT)
 }
@@ -31,7 +31,7 @@ impl Head<'_> {
         row: &[u8],
         prepare: impl FnOnce(Bytes) -> Bytes,
     ) -> Result<Record, StorageError> {
-        let undecodable = |error| records::decode_error(row, error);
+        let undecodable = |error| record_decode_error(row, error);
         let snapshot = prepare(self.snapshot(storage, row)?);
         let mut record = Record::decode(&snapshot).map_err(undecodable)?;
         record.merge(&self.delta().map_err(undecodable)?);
@@ -40,8 +40,9 @@ impl Head<'_> {
 
     fn snapshot(&self, storage: &dyn Storage, row: &[u8]) -> Result<Bytes, StorageError> {
         let corrupt = |reason: &str| malformed(Family::Snapshots, row, reason);
-        let stored = storage.get(Family::Snapshots, row)?;
-        let stored = stored.ok_or_else(|| corrupt("snapshot is missing"))?;
+        let stored = storage
+            .get(Family::Snapshots, row)?
+            .ok_or_else(|| corrupt("snapshot is missing"))?;
         if !stored.starts_with(&self.checksum) {
             return Err(corrupt("snapshot checksum mismatch"));
         }
@@ -56,7 +57,8 @@ impl Head<'_> {
     }
 }
 
-/// The whole encoded record for a row that a scan of [`Family::Records`] has found.
+/// Returns the complete encoded record for a row of [`Family::Records`], loading its snapshot if it
+/// is a head.
 ///
 /// # Errors
 /// As for [`Head::load`].
@@ -106,7 +108,7 @@ pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> 
     let head = Head {
         checksum,
         digest: record.digest(),
-        entries: entries_of(record),
+        entries: entry_count(record),
         snapshot_bytes: snapshot.len(),
         debt_bytes: 0,
         delta: &Record::new().encode(),
@@ -114,12 +116,12 @@ pub(super) fn put_snapshot(row: Vec<u8>, record: &Record, batch: &mut Batch) -> 
     head.put(row, batch)
 }
 
-/// Stores the result of a merge, which has made `diff` to the record with the `previous` head.
-/// Returns the new encoded head.
+/// Stores the result of a merge that applied `diff` to the record with the `previous` head. Returns
+/// the new encoded head.
 ///
-/// It compacts both rows once the deltas written since the snapshot add up to its size. For changes
-/// of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on average.
-/// Removed payloads count twice, so that at most half of a snapshot is garbage.
+/// Both rows are compacted once the deltas written since the snapshot add up to its size. For
+/// changes of *d* bytes to a record of *s* bytes, a write then commits √(2·*s*·*d*) bytes on
+/// average. Removed payloads count twice, so that at most half of a snapshot is garbage.
 pub(super) fn put_delta(
     row: Vec<u8>,
     previous: &[u8],
@@ -140,7 +142,7 @@ pub(super) fn put_delta(
     }
     let head = Head {
         digest: previous.digest.updated(&diff.old, diff.delta.live()),
-        entries: entries_of(record),
+        entries: entry_count(record),
         debt_bytes,
         delta: &delta,
         ..previous
@@ -148,6 +150,6 @@ pub(super) fn put_delta(
     head.put(row, batch)
 }
 
-fn entries_of(record: &Record) -> usize {
+fn entry_count(record: &Record) -> usize {
     record.live().len() + record.tombstones().interval_count()
 }

@@ -1,6 +1,6 @@
 //! The tombstone index: one row for each record with tombstones or expired values to
-//! garbage-collect. The row contains a mark of garbage collection, or nothing. The tombstones of a
-//! self-contained record need no row.
+//! garbage-collect. The row contains a GC mark, or is empty. The tombstones of a self-contained
+//! record need no row.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,7 +12,7 @@ use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
 use crate::replica::rows::bulk_delete::delete_prefix;
 use crate::replica::rows::{
-    Bounds, KeyRef, end_of, expiry_index, keys, malformed, prefetch, skip_corrupt, unreadable,
+    Bounds, KeyRef, expiry_index, keys, malformed, prefetch, prefix_end, skip_corrupt, unreadable,
 };
 
 /// The position before the first row of a vnode.
@@ -20,27 +20,22 @@ pub(crate) fn start_of(vnode: VnodeId) -> Vec<u8> {
     keys::vnode_prefix(vnode)
 }
 
-/// The rows of a vnode, from a position on.
-pub(super) fn bounds(vnode: VnodeId, from: Option<&[u8]>) -> Bounds {
-    Bounds::of_prefix(start_of(vnode)).resumed_at(from)
-}
-
-/// The key that a row names.
+/// Returns the key that an index row refers to.
 pub(crate) fn key_of(row: &[u8]) -> Option<KeyRef<'_>> {
-    keys::of_tombstones(row)
+    keys::parse_tombstone_row(row)
 }
 
-/// The mark in the row of a key. `None` if the key has no row.
-fn mark_of(storage: &dyn Storage, at: KeyRef<'_>) -> Result<Option<Bytes>, StorageError> {
-    storage.get(Family::Tombstones, &keys::tombstones(at))
+/// Returns the GC mark in a key's row, or `None` if the key has no row.
+fn mark_of(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<Option<Bytes>, StorageError> {
+    storage.get(Family::Tombstones, &keys::tombstones(key_ref))
 }
 
 /// Whether the row of a key is absent or corrupt.
 ///
 /// # Errors
-/// A rejection, if the index cannot be read at the moment.
-pub(crate) fn is_lost(storage: &dyn Storage, at: KeyRef<'_>) -> Result<bool, Rejection> {
-    match mark_of(storage, at) {
+/// Fails on a transient read error.
+pub(crate) fn is_lost(storage: &dyn Storage, key_ref: KeyRef<'_>) -> Result<bool, Rejection> {
+    match mark_of(storage, key_ref) {
         Ok(mark) => Ok(mark.is_none()),
         Err(StorageError::Corrupt { .. }) => Ok(true),
         Err(error) => Err(unreadable(&error)),
@@ -55,35 +50,35 @@ pub(crate) fn is_corrupt(storage: &dyn Storage, row: &[u8]) -> bool {
     )
 }
 
-/// Stores the row of a key with a mark.
-pub(crate) fn put_marked(at: KeyRef<'_>, mark: Bytes, batch: &mut Batch) {
-    batch.put(Family::Tombstones, keys::tombstones(at), mark);
+/// Stores a key's index row with a GC mark.
+pub(crate) fn put_marked(key_ref: KeyRef<'_>, mark: Bytes, batch: &mut Batch) {
+    batch.put(Family::Tombstones, keys::tombstones(key_ref), mark);
 }
 
-/// Stores the row of a key without a mark.
-pub(crate) fn put_unmarked(at: KeyRef<'_>, batch: &mut Batch) {
-    put_marked(at, Bytes::new(), batch);
+/// Stores a key's index row without a GC mark.
+pub(crate) fn put_unmarked(key_ref: KeyRef<'_>, batch: &mut Batch) {
+    put_marked(key_ref, Bytes::new(), batch);
 }
 
-/// Deletes the row of a record that has nothing to collect any more. Returns the expiry times of
-/// the record, which this adds to the expiry index again. The sweep must visit them again, because
-/// the clock may have been set back since it has passed a value on.
+/// Deletes the row of a record that has nothing left to collect. Also reinserts the record's expiry
+/// times into the expiry index, and returns them. The sweep must revisit them, because the clock
+/// may have been set back since it queued a value.
 #[must_use]
-pub(crate) fn delete(at: KeyRef<'_>, record: &Record, batch: &mut Batch) -> Vec<u64> {
+pub(crate) fn delete(key_ref: KeyRef<'_>, record: &Record, batch: &mut Batch) -> Vec<u64> {
     debug_assert!(!record.needs_purge());
-    batch.delete(Family::Tombstones, keys::tombstones(at));
+    batch.delete(Family::Tombstones, keys::tombstones(key_ref));
     let expiries = expiry_index::times_of(record);
-    expiry_index::put(at, &expiries, batch);
+    expiry_index::put(key_ref, &expiries, batch);
     expiries
 }
 
 /// Deletes the row of a key whose bucket was dropped.
 ///
-/// Most records have no row, so this checks whether it exists. RocksDB stores a marker for each
-/// delete, also of an absent row. A scan blocks the node while it passes these markers.
-pub(crate) fn delete_dropped(storage: &dyn Storage, at: KeyRef<'_>, batch: &mut Batch) {
-    if !matches!(mark_of(storage, at), Ok(None)) {
-        batch.delete(Family::Tombstones, keys::tombstones(at));
+/// Most records have no row, so this first checks that it exists. RocksDB stores a marker even for
+/// the deletion of an absent row, and skipping such markers blocks the node during scans.
+pub(crate) fn delete_dropped(storage: &dyn Storage, key_ref: KeyRef<'_>, batch: &mut Batch) {
+    if !matches!(mark_of(storage, key_ref), Ok(None)) {
+        batch.delete(Family::Tombstones, keys::tombstones(key_ref));
     }
 }
 
@@ -93,31 +88,35 @@ pub(crate) fn delete_bucket(vnode: VnodeId, bucket: BucketId, batch: &mut Batch)
     delete_prefix(Family::Tombstones, prefix, batch);
 }
 
-/// Visits the rows of a vnode and their marks, from a position on.
+/// Visits a vnode's rows and their GC marks, starting at `from`.
 pub(crate) fn visit(
     storage: &dyn Storage,
     vnode: VnodeId,
     from: Option<&[u8]>,
     mut visitor: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
 ) -> Result<(), StorageError> {
-    let Bounds { from, to } = bounds(vnode, from);
+    let Bounds { from, to } = keys::tombstone_index_bounds(vnode, from);
     storage.visit(Family::Tombstones, &from, to.as_deref(), &mut visitor)
 }
 
-/// The next `count` rows of a vnode with their marks, from a position on.
+/// Reads up to `count` of a vnode's rows with their GC marks, starting at `from`.
 pub(crate) fn scan(
     storage: &dyn Storage,
     vnode: VnodeId,
     from: Option<&[u8]>,
     count: usize,
 ) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-    let Bounds { from, to } = bounds(vnode, from);
+    let Bounds { from, to } = keys::tombstone_index_bounds(vnode, from);
     storage.scan(Family::Tombstones, &from, to.as_deref(), count)
 }
 
-/// The first `count` rows of a vnode, without their records.
+/// Returns a prefetch target for a vnode's first `count` rows, without their records.
 pub(crate) fn prefetch_targets(vnode: VnodeId, count: usize) -> PrefetchTarget {
-    prefetch::first_rows(Family::Tombstones, bounds(vnode, None), count)
+    prefetch::first_rows(
+        Family::Tombstones,
+        keys::tombstone_index_bounds(vnode, None),
+        count,
+    )
 }
 
 /// Counts the rows of all vnodes.
@@ -130,20 +129,20 @@ pub(crate) fn count(storage: &dyn Storage) -> Result<usize, StorageError> {
     Ok(count)
 }
 
-/// Adds the vnodes that have rows to `vnodes`, with one seek for each. Returns whether it has found
-/// all of them. It has not if storage does not know the key of a corrupt row.
+/// Adds the vnodes that have rows to `vnodes`, with one seek per vnode. Returns false if the result
+/// is incomplete, because storage could not identify a corrupt row.
 pub(crate) fn find_vnodes(
     storage: &dyn Storage,
     vnodes: &mut BTreeSet<VnodeId>,
 ) -> Result<bool, StorageError> {
     let mut from = Some(Vec::new());
-    while let Some(at) = from.take() {
+    while let Some(start) = from.take() {
         let mut found = None;
-        let visited = storage.visit(Family::Tombstones, &at, None, &mut |row, _| {
+        let visited = storage.visit(Family::Tombstones, &start, None, &mut |row, _| {
             found = Some(Bytes::copy_from_slice(row));
             ControlFlow::Break(())
         });
-        let corrupt = match skip_corrupt(visited, &at) {
+        let corrupt = match skip_corrupt(visited, &start) {
             Err(StorageError::Corrupt { .. }) => return Ok(false),
             corrupt => corrupt?,
         };
@@ -155,7 +154,7 @@ pub(crate) fn find_vnodes(
             return Err(malformed(Family::Tombstones, &row, reason));
         };
         vnodes.insert(vnode);
-        from = end_of(&start_of(vnode));
+        from = prefix_end(&start_of(vnode));
     }
     Ok(true)
 }

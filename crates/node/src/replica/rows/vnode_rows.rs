@@ -1,4 +1,4 @@
-//! The rows that belong to a vnode besides its records: finds and deletes them after a rebalance.
+//! Finds and deletes a vnode's rows other than its records, after a rebalance.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -7,38 +7,38 @@ use bytes::Bytes;
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, Family, PrefetchTarget, Storage, StorageError};
 
-use crate::replica::rows::{Bounds, end_of, keys, prefetch, skip_corrupt};
+use crate::replica::rows::{Bounds, keys, prefetch, prefix_end, skip_corrupt};
 use crate::replica::units::REMOVAL_UNITS;
 
 /// The vnodes that have rows. This takes three seeks for each vnode.
 pub(crate) fn stored_vnodes(storage: &dyn Storage) -> Result<BTreeSet<VnodeId>, StorageError> {
-    let mut all = BTreeSet::new();
+    let mut vnodes = BTreeSet::new();
     for family in [Family::Vnodes, Family::Trees, Family::Tombstones] {
         let mut from = Some(Vec::new());
-        while let Some(at) = from.take() {
+        while let Some(start) = from.take() {
             let mut found = None;
-            let visited = storage.visit(family, &at, None, &mut |row, _| {
+            let visited = storage.visit(family, &start, None, &mut |row, _| {
                 found = keys::vnode_of(row);
                 ControlFlow::Break(())
             });
-            if let Some((row, _)) = skip_corrupt(visited, &at)? {
+            if let Some((row, _)) = skip_corrupt(visited, &start)? {
                 found = keys::vnode_of(&row);
             }
             if let Some(vnode) = found {
-                all.insert(vnode);
-                from = end_of(&keys::vnode_prefix(vnode));
+                vnodes.insert(vnode);
+                from = prefix_end(&keys::vnode_prefix(vnode));
             }
         }
     }
-    Ok(all)
+    Ok(vnodes)
 }
 
 /// Deletes the rows of one vnode, in slices.
 #[derive(Debug)]
 pub(crate) struct VnodeDeletion {
-    /// The ranges that are left, the next one last. Each begins right after its last deleted row,
-    /// so that a scan passes no delete markers. It must not begin at the key of the next row,
-    /// because a scan could not skip that row if it became corrupt.
+    /// The remaining ranges, in reverse order. Each begins right after its last deleted row, so
+    /// that a scan need not skip deletion markers. It must not begin at the next row's key, because
+    /// a scan could not skip that row if it became corrupt.
     left: Vec<(Family, Bounds)>,
 }
 
@@ -55,38 +55,43 @@ impl VnodeDeletion {
             in_meta(keys::HASHES),
             in_meta(keys::CORRUPT),
             (Family::Purged, keys::residual_tombstones_in(vnode)),
-            // These come last, because a restarted node finds the vnode by them.
+            // These come last, because a restarted node uses them to find the vnode.
             (Family::Vnodes, prefix.clone()),
         ];
-        let prefixes = prefixes.into_iter().rev();
-        let left = prefixes.map(|(family, prefix)| (family, Bounds::of_prefix(prefix)));
-        VnodeDeletion {
-            left: left.collect(),
-        }
+        let left = prefixes
+            .into_iter()
+            .rev()
+            .map(|(family, prefix)| (family, Bounds::of_prefix(prefix)))
+            .collect();
+        VnodeDeletion { left }
     }
 
     /// The rows that the next slice reads.
     pub(crate) fn prefetch_targets(&self, units: usize) -> Vec<PrefetchTarget> {
-        let (left, count) = (self.left.iter(), units.div_ceil(REMOVAL_UNITS));
-        left.map(|(family, bounds)| prefetch::first_rows(*family, bounds.clone(), count))
+        let count = units.div_ceil(REMOVAL_UNITS);
+        self.left
+            .iter()
+            .map(|(family, bounds)| prefetch::first_rows(*family, bounds.clone(), count))
             .collect()
     }
 
-    /// Deletes the next rows. If a range has more rows than a slice deletes, a range delete removes
-    /// them. Returns whether there are more.
+    /// Deletes the next rows, using a range delete if a range has more rows than fit in one slice.
+    /// Returns whether more remain.
     ///
     /// # Errors
-    /// If the disk cannot be read now, or corrupt data cannot be skipped. Discard the batch then.
+    /// Fails on a transient read error, or on corrupt data that cannot be skipped. The caller must
+    /// then discard the batch.
     pub(crate) fn slice(
         &mut self,
         storage: &dyn Storage,
         mut units: usize,
         batch: &mut Batch,
     ) -> Result<bool, StorageError> {
-        // Change `left` only when no error can follow.
-        let left = &mut self.left;
-        for (index, (family, Bounds { from, to })) in left.iter().enumerate().rev() {
-            let (mut next, has_whole_slice) = (None, batch.is_empty());
+        // Modify `remaining` only after the last fallible step.
+        let remaining = &mut self.left;
+        for (index, (family, Bounds { from, to })) in remaining.iter().enumerate().rev() {
+            let mut next = None;
+            let has_whole_slice = batch.is_empty();
             let mut rest_from = from.clone();
             let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
                 if units == 0 {
@@ -104,12 +109,12 @@ impl VnodeDeletion {
             }
             if let Some(next) = next {
                 let allows_range = has_whole_slice && *family != Family::Vnodes;
-                if let Some(to) = to.clone().filter(|_| allows_range) {
+                if allows_range && let Some(to) = to.clone() {
                     batch.delete_range(*family, next, to);
-                    left.truncate(index);
+                    remaining.truncate(index);
                 } else {
-                    left.truncate(index + 1);
-                    left[index].1.from = next;
+                    remaining.truncate(index + 1);
+                    remaining[index].1.from = next;
                 }
                 return Ok(true);
             }
@@ -137,28 +142,29 @@ mod tests {
         };
         let row = |number: u8| [keys::vnode_prefix(vnode), vec![number]].concat();
         let disk = MemoryDisk::new();
-        let (mut storage, mut batch) = (disk.open(), Batch::new());
+        let mut storage = disk.open();
+        let mut batch = Batch::new();
         batch.put(Family::Tombstones, row(1), "");
         batch.put(Family::Trees, row(1), "");
         batch.put(Family::Trees, row(2), "");
         disk.sync_up_to(storage.commit(batch, DurabilityLevel::Synced));
 
         let mut deletion = VnodeDeletion::new(vnode);
-        let mut slice = || {
+        let mut run_slice = || {
             let mut batch = Batch::new();
             let has_more = deletion.slice(&storage, 2 * REMOVAL_UNITS, &mut batch);
             storage.commit(batch, DurabilityLevel::Written);
             has_more.unwrap()
         };
-        assert!(slice());
+        assert!(run_slice());
         assert!(disk.corrupt(Family::Trees, &row(2)));
-        while slice() {}
+        while run_slice() {}
         assert_eq!(stored_vnodes(&storage).unwrap(), BTreeSet::new());
     }
 
     #[test]
-    fn the_residual_tombstones_of_a_vnode_are_deleted_and_those_of_its_neighbour_stay() {
-        let [gone, kept] = [1, 2].map(|keyspace| VnodeId {
+    fn deletion_removes_only_its_own_vnodes_residual_tombstones() {
+        let [deleted, kept] = [1, 2].map(|keyspace| VnodeId {
             partition: Partition(1),
             keyspace: KeyspaceId(keyspace),
         });
@@ -166,24 +172,27 @@ mod tests {
             actor: Actor(7),
             counter: 1,
         };
-        let (bucket, dots) = (BucketId::new("b", 0), DotSet::from_iter([dot]));
-        // The first size makes a range delete, and the second one only point deletes.
+        let bucket = BucketId::new("b", 0);
+        let dots = DotSet::from_iter([dot]);
+        // The small slice size triggers a range delete, and the large one only point deletes.
         for units in [REMOVAL_UNITS, 100 * REMOVAL_UNITS] {
-            let (mut storage, mut batch) = (MemoryDisk::new().open(), Batch::new());
-            for vnode in [gone, kept] {
+            let mut storage = MemoryDisk::new().open();
+            let mut batch = Batch::new();
+            for vnode in [deleted, kept] {
                 for key in [b"x", b"y", b"z"] {
                     residual::put(KeyRef::new(vnode, bucket, key), &dots, &mut batch);
                 }
             }
             storage.commit(batch, DurabilityLevel::Written);
-            let (mut deletion, mut has_more) = (VnodeDeletion::new(gone), true);
+            let mut deletion = VnodeDeletion::new(deleted);
+            let mut has_more = true;
             while has_more {
                 let mut batch = Batch::new();
                 has_more = deletion.slice(&storage, units, &mut batch).unwrap();
                 storage.commit(batch, DurabilityLevel::Written);
             }
-            let left = residual::page(&storage, &residual::all(), usize::MAX).unwrap();
-            let vnodes = Vec::from_iter(left.rows.iter().map(|(at, _)| at.0));
+            let remaining = residual::page(&storage, &residual::all(), usize::MAX).unwrap();
+            let vnodes: Vec<_> = remaining.rows.iter().map(|(key, _)| key.0).collect();
             assert_eq!(vnodes, [kept; 3]);
         }
     }

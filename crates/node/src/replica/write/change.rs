@@ -1,4 +1,4 @@
-//! Turns a client's write into deltas of records (*changes*), and assigns their write ids (dots).
+//! Turns a client's write into record deltas (*changes*), and assigns their write ids (dots).
 //!
 //! `quorate_crdt` decides what a write does to the record of its key. This node merges the change
 //! and sends it to the other replicas.
@@ -9,10 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
-use quorate_crdt::{
-    Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, ValueSemantics, WriteContext,
-};
-use quorate_protocol::{BucketId, Condition, Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
+use quorate_crdt::{Action, Budget, CausalContext, Change, LazyIndex, Limits, Reply, WriteContext};
+use quorate_protocol::{Rejection, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
 use crate::permissions::Permission;
@@ -22,38 +20,7 @@ use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
 use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
-use crate::replica::write::{VnodeWrite, WriteResult};
-
-/// The change that a client write makes to one key.
-#[derive(Clone, Debug)]
-pub(crate) struct KeyMutation {
-    pub(crate) bucket: BucketId,
-    /// For errors.
-    pub(crate) bucket_name: Arc<str>,
-    pub(crate) key: Bytes,
-    pub(crate) rules: &'static dyn ValueSemantics,
-    pub(crate) write: quorate_crdt::Write,
-    /// The result of the pre-read, if any. Empty if a freshness check has confirmed the local copy.
-    pub(crate) read: Option<Record>,
-    /// Whether a write quorum already stores all of `read`, so that the delta need not carry it.
-    pub(crate) is_read_replicated: bool,
-    /// Whether the pre-read has found no primary to repair.
-    pub(crate) replicas_agree: bool,
-    pub(crate) expiry_read: ExpiryReadState,
-    /// Whether the write is rejected unless a complete primary supplies the present value.
-    pub(crate) needs_primary: bool,
-    /// The precondition, checked atomically with the write. Of several conflicting conditional
-    /// writes with the same coordinator, only one succeeds.
-    pub(crate) condition: Option<Condition>,
-    /// The maximum number of siblings after a put.
-    pub(crate) max_siblings: usize,
-    /// Whether only [`VnodeWrite::record_bytes_max`] limits the value.
-    pub(crate) allow_oversized: bool,
-    /// Whether the key has replicas in several regions.
-    pub(crate) has_several_regions: bool,
-    /// Whether the write probably needs only the header of the record.
-    pub(crate) tries_header: bool,
-}
+use crate::replica::write::{KeyMutation, VnodeWrite, WriteResult};
 
 impl KeyMutation {
     /// Whether the write requires a quorum read on every path. An oversized value arrives in parts,
@@ -81,8 +48,8 @@ impl KeyMutation {
             return false;
         }
         // Commands, bounded increments and writes to expired values read only because this replica
-        // may be behind. If it is not, they send their change as usual. A replica that is being
-        // bootstrapped may reject values that it is about to copy.
+        // may be stale. If it is not, they send just their own change. A bootstrapping replica may
+        // reject values that it is about to receive.
         let is_freshness_check = self.rules.properties().runs_commands(&self.write.action)
             || self.expiry_read == ExpiryReadState::Tried
             || (self.replicas_agree && self.write.reads_only_for_bounds());
@@ -132,26 +99,32 @@ impl KeyMutation {
         Ok(())
     }
 
-    /// Makes a rejection name this key, unless it `is_only` key of its write.
-    pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only: bool) -> Rejection {
-        if is_only {
+    /// Adds this key's name to a rejection, unless it is the write's only key.
+    pub(super) fn rejection_of_key(&self, rejection: Rejection, is_only_key: bool) -> Rejection {
+        if is_only_key {
             rejection
         } else {
             rejection.of_key(&self.bucket_name, &String::from_utf8_lossy(&self.key))
         }
     }
 
-    /// Whether the write may continue although its read has found only these hints, and no primary.
+    /// Whether the write may proceed although its read returned only `hints`, and reached no
+    /// primary.
     pub(crate) fn accepts_hints(&self, hints: &Record, now_ms: u64) -> bool {
+        if !self.needs_primary {
+            return true;
+        }
         let has_commands = self.rules.properties().runs_commands(&self.write.action);
-        let is_present = || self.rules.has_value(hints, now_ms).unwrap_or(false);
-        !self.needs_primary
-            || (has_commands && self.condition.is_none() && !self.write.needs_value(is_present()))
+        if !has_commands || self.condition.is_some() {
+            return false;
+        }
+        let is_present = self.rules.has_value(hints, now_ms).unwrap_or(false);
+        !self.write.needs_value(is_present)
     }
 }
 
 impl WriteResult {
-    /// The result of this change, after which the key has this record.
+    /// Builds the result of `change`. `record` is the key's record after the change.
     pub(in crate::replica) fn new(plan: &KeyMutation, change: Change, record: Arc<Record>) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
@@ -175,39 +148,43 @@ impl WriteResult {
 }
 
 impl<W> Replica<W> {
-    /// Computes one change for each key of a write. `records` has the present record of each key,
-    /// in the same order. The vnode must be loaded.
+    /// Computes one change per key of a write. `records` holds each key's current record, in the
+    /// same order. The vnode must be loaded.
     ///
     /// # Errors
-    /// A rejection, or the keys that must be read first. Then nothing is changed, and no dot was
-    /// created.
-    pub(crate) fn changes(
+    /// Returns a rejection, or the keys that need a quorum read first. Nothing is changed, and no
+    /// dot is consumed.
+    pub(crate) fn compute_changes(
         &mut self,
         write: &VnodeWrite,
         records: &mut [LoadedRecord],
         role: Role,
     ) -> Result<Vec<Change>, LocalWriteError> {
         let before = self.generator(write.vnode).clone();
-        let made = self.make_changes(write, records, role).inspect_err(|_| {
-            // A dot that is created and never sent would leave a permanent gap in every clock.
-            *self.generator(write.vnode) = before;
-        })?;
-        self.cache_dots(write, records, &made, role);
-        Ok(made.into_iter().map(|(change, _)| change).collect())
+        let changes = self
+            .compute_changes_and_dots(write, records, role)
+            .inspect_err(|_| {
+                // A dot that is created and never sent would leave a permanent gap in every clock.
+                *self.generator(write.vnode) = before;
+            })?;
+        self.cache_dots(write, records, &changes, role);
+        Ok(changes.into_iter().map(|(change, _)| change).collect())
     }
 
-    /// Like [`Replica::changes`], from the header of the write's only record. `None` if the write
-    /// is rejected, or keeps the old value. Then no dot was created. Repeat it on the record.
-    pub(super) fn change_of_header(
+    /// Like [`Replica::compute_changes`], but uses only the header of the write's single record.
+    /// Returns `None` without consuming a dot if the write is rejected or keeps the old value. The
+    /// caller must then retry with the full record.
+    pub(super) fn compute_change_from_header(
         &mut self,
         write: &VnodeWrite,
         header: &mut LoadedRecord,
     ) -> Option<Change> {
-        let (before, records) = (self.generator(write.vnode).clone(), slice::from_mut(header));
-        match self.make_changes(write, records, Role::Replica) {
-            Ok(mut made) if made[0].0.record.replaces(&records[0].record) => {
-                self.cache_dots(write, records, &made, Role::Replica);
-                made.pop().map(|(change, _)| change)
+        let before = self.generator(write.vnode).clone();
+        let records = slice::from_mut(header);
+        match self.compute_changes_and_dots(write, records, Role::Replica) {
+            Ok(mut changes) if changes[0].0.record.replaces(&records[0].record) => {
+                self.cache_dots(write, records, &changes, Role::Replica);
+                changes.pop().map(|(change, _)| change)
             }
             _ => {
                 *self.generator(write.vnode) = before;
@@ -221,37 +198,44 @@ impl<W> Replica<W> {
         &mut self,
         write: &VnodeWrite,
         records: &[LoadedRecord],
-        made: &[(Change, Option<Dot>)],
+        changes: &[(Change, Option<Dot>)],
         role: Role,
     ) {
-        for ((plan, loaded), (_, last_dot)) in write.keys.iter().zip(records).zip(made) {
+        for ((plan, loaded), (_, last_dot)) in write.keys.iter().zip(records).zip(changes) {
             let Some(dot) = *last_dot else { continue };
-            let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
+            let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
             if needs_dot_ranges(&loaded.record, role) {
-                self.dot_cache.insert(&at, dot);
+                self.dot_cache.insert(&row, dot);
             } else {
-                self.dot_cache.update(&at, dot);
+                self.dot_cache.update(&row, dot);
             }
         }
     }
 
-    fn make_changes(
+    fn compute_changes_and_dots(
         &mut self,
         write: &VnodeWrite,
         records: &mut [LoadedRecord],
         role: Role,
     ) -> Result<Vec<(Change, Option<Dot>)>, LocalWriteError> {
-        let (is_one, now_ms) = (write.keys.len() == 1, self.wall_clock.now_ms);
-        // A fallback cannot reach the replicas that may know an extension.
-        let unconfirmed = Vec::from_iter((0..records.len()).filter(|at| {
-            role == Role::Replica && write.keys[*at].has_unconfirmed_expiry(&records[*at], now_ms)
-        }));
-        let restarts = |at: &usize| write.keys[*at].restarts(&records[*at].record, now_ms);
-        if unconfirmed.iter().any(restarts) {
+        let is_single_key = write.keys.len() == 1;
+        let now_ms = self.wall_clock.now_ms;
+        // A fallback cannot reach the replicas that may know of a TTL extension.
+        let unconfirmed: Vec<_> = (0..records.len())
+            .filter(|&i| {
+                role == Role::Replica && write.keys[i].has_unconfirmed_expiry(&records[i], now_ms)
+            })
+            .collect();
+        if unconfirmed
+            .iter()
+            .any(|&i| write.keys[i].creates_new_collection(&records[i].record, now_ms))
+        {
             return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
         let mut changes = Vec::with_capacity(write.keys.len());
-        let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
+        let mut steps = 0;
+        let mut reply_bytes = 0;
+        let mut change_bytes = 0;
         for (key, LoadedRecord { record, large }) in write.keys.iter().zip(&mut *records) {
             // A key at the limit rejects increments, so no stored write would report it.
             if let Some(large) = &large {
@@ -274,11 +258,11 @@ impl<W> Replica<W> {
                         Ok((change, last_dot))
                     });
             let (mut change, last_dot) =
-                change.map_err(|rejection| key.rejection_of_key(rejection, is_one))?;
+                change.map_err(|rejection| key.rejection_of_key(rejection, is_single_key))?;
             if key.allow_oversized {
                 key.check_record_size(record, &change.record, write.record_bytes_max)?;
             }
-            if let Some(whole) = self.self_contained(key, record, &change.record) {
+            if let Some(whole) = self.self_contained_overwrite(key, record, &change.record) {
                 change.record = whole;
             }
             if !change.replies.is_empty() {
@@ -287,18 +271,18 @@ impl<W> Replica<W> {
                 change_bytes += value_bytes(&change.record);
             }
             // All keys share the budget of one request.
-            let is_too_much =
+            let exceeds_budget =
                 steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
-            if is_too_much && !is_one {
-                let why = "batch exceeds the work or memory limit; split the batch";
-                return Err(Rejection::InvalidArgument(why.to_owned()).into());
+            if exceeds_budget && !is_single_key {
+                let reason = "batch exceeds the work or memory limit; split the batch";
+                return Err(Rejection::InvalidArgument(reason.to_owned()).into());
             }
             changes.push((change, last_dot));
         }
-        let removes = |at: &usize| {
-            write.keys[*at].removes_expired(&records[*at].record, &changes[*at].0.record, now_ms)
-        };
-        if unconfirmed.iter().any(removes) {
+        let removes_expired = unconfirmed.iter().any(|&i| {
+            write.keys[i].removes_expired(&records[i].record, &changes[i].0.record, now_ms)
+        });
+        if removes_expired {
             return Err(LocalWriteError::NeedsQuorumRead(unconfirmed));
         }
         check_response_bytes(reply_bytes, write.response_bytes_max)?;
@@ -321,7 +305,8 @@ impl<W> Replica<W> {
         role: Role,
     ) -> Result<(Change, Option<Dot>), Rejection> {
         let now_ms = self.wall_clock.now_ms;
-        let (no_record, no_dots) = (Record::new(), DotSet::new());
+        let no_record = Record::new();
+        let no_dots = DotSet::new();
         let read = plan.read.as_ref().unwrap_or(&no_record);
         let confirmed =
             if role == Role::Replica && !self.may(Permission::ServeQuorumReads, write.vnode) {
@@ -331,32 +316,35 @@ impl<W> Replica<W> {
             };
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
-        if kind.builds_on_read(&plan.write.action) {
-            self.reject_late(write.vnode, plan, role, record, read)?;
+        if kind.retains_pre_read_values(&plan.write.action) {
+            self.reject_missing_values(write.vnode, plan, role, record, read)?;
         }
         let record = if plan.builds_on_confirmed() {
             &*confirmed
         } else {
             record
         };
-        // A full disk accepts marks, so clients could fill its reserve with those of absent keys.
+        // A full disk accepts deletion markers, so clients could fill its reserve by deleting
+        // absent keys.
         let marks_absent = plan.has_several_regions && !self.is_full();
-        let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
+        let row = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
         let vnode = self.vnodes.get_mut(&write.vnode);
-        let dots = vnode.and_then(|vnode| vnode.dots_mut());
-        let dots = dots.expect("the vnode was just loaded");
+        let dots = vnode
+            .and_then(|vnode| vnode.dots_mut())
+            .expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
         if plan.write.counts() {
-            generator.prepare_to_count(role);
+            generator.prepare_for_increment(role);
         }
         let random = if kind.has_commands {
             self.rng.random()
         } else {
             0
         };
-        // A put removes expired siblings that its client has not seen. By a wrong clock, these may
-        // be live values. At the time 0, no value counts as expired. A put with a TTL has passed
-        // the check of the clock, and needs the time so that it inherits no past expiry time.
+        // A put removes expired siblings that its client has not seen, but with a wrong clock these
+        // may be live values. Passing the time 0 makes no value count as expired. A put with a TTL
+        // has already passed the clock check, and needs the real time so that it does not inherit a
+        // past expiry time.
         let keeps_expired = kind.has_siblings
             && matches!(plan.write.action, Action::Put(_))
             && plan.write.context.is_some()
@@ -384,25 +372,28 @@ impl<W> Replica<W> {
             let dot = generator.next_dot(&mut self.rng);
             // For a further dot of this write, the previous counter belongs to the same key.
             if last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
-                self.dot_cache.range(&at, dot)
+                self.dot_cache.range(&row, dot)
             } else {
                 DotRange::single(dot)
             }
         };
         // The index describes the whole record, and not only its confirmed part.
-        let index = index.filter(|_| matches!(confirmed, Cow::Borrowed(_)));
+        let index = match confirmed {
+            Cow::Borrowed(_) => index,
+            Cow::Owned(_) => None,
+        };
         let indexed = index.and_then(|index| {
             let change = index.change(plan.rules, &plan.write, inputs, &mut next_dot);
             self.record_cache.count_operation(change)
         });
         let change =
             indexed.map_or_else(|| plan.rules.change(&plan.write, inputs, &mut next_dot), Ok);
-        Ok((change.map_err(rejected)?, last_dot))
+        Ok((change.map_err(to_rejection)?, last_dot))
     }
 
-    /// Rejects a write that keeps values which a read has found, if this replica would reject some
-    /// of them. They were removed since the read, or were lost here.
-    fn reject_late(
+    /// Rejects a write that builds on values from its pre-read, if this replica has seen some of
+    /// them but no longer has them. They were either removed since the read, or lost here.
+    fn reject_missing_values(
         &mut self,
         vnode: VnodeId,
         plan: &KeyMutation,
@@ -410,8 +401,8 @@ impl<W> Replica<W> {
         record: &Record,
         read: &Record,
     ) -> Result<(), Rejection> {
-        // A fallback may have been a replica before. What it had seen then says nothing about the
-        // hints that it keeps now.
+        // A fallback may have been a replica before, but the dots that it saw then say nothing
+        // about its current hints.
         if role == Role::Fallback || read.live().is_empty() || read == record {
             return Ok(());
         }
@@ -420,17 +411,20 @@ impl<W> Replica<W> {
             read.to_mut().hide_expired(self.wall_clock.now_ms);
         }
         let dots = self.dots(vnode).expect("the vnode was just loaded");
-        let filter = Union(dots.seen(), self.peer_seen(vnode));
-        let is_late = |dot: &Dot| {
-            let is_known = record.find(*dot).is_some() || record.tombstones().contains(*dot);
-            filter.contains(*dot) && !is_known
-        };
-        let late = read.live().iter().map(|s| s.range.dot).filter(is_late);
-        let late: Vec<Dot> = late.collect();
-        if late.is_empty() {
+        let seen = Union(dots.seen(), self.peer_seen(vnode));
+        let missing: Vec<Dot> = read
+            .live()
+            .iter()
+            .map(|s| s.range.dot)
+            .filter(|&dot| {
+                let is_known = record.find(dot).is_some() || record.tombstones().contains(dot);
+                seen.contains(dot) && !is_known
+            })
+            .collect();
+        if missing.is_empty() {
             return Ok(());
         }
-        self.queue_check(vnode, plan.bucket, &plan.key, &late);
+        self.queue_missing_value_check(vnode, plan.bucket, &plan.key, &missing);
         Err(Rejection::Recovering(
             "consistency check in progress for this key".to_owned(),
         ))
@@ -441,8 +435,8 @@ impl<W> Replica<W> {
 /// range can coalesce, and these are many or wait for their purge. A fallback lacks the full
 /// record, so it admits every key.
 ///
-/// Other keys stay out of the dot cache, so that they evict no busy key. Their ranges would also
-/// span a long time, and each hole of a clock in that time would leave a residual tombstone.
+/// Other keys are kept out of the dot cache, so that they do not evict hot keys. Their ranges would
+/// also span a long time, and each clock gap in that span would leave a residual tombstone.
 fn needs_dot_ranges(record: &Record, role: Role) -> bool {
     const ITEMS_MIN: usize = 4;
     let items = record
@@ -452,7 +446,7 @@ fn needs_dot_ranges(record: &Record, role: Role) -> bool {
     role == Role::Fallback || record.needs_purge() || items >= ITEMS_MIN
 }
 
-/// Rejects a request whose response needs more memory than its client has for it. See
+/// Rejects a request whose response would exceed its client's memory limit. See
 /// [`Options::response_bytes_max`](quorate_protocol::Options::response_bytes_max).
 pub(crate) fn check_response_bytes(bytes: usize, bytes_max: Option<u32>) -> Result<(), Rejection> {
     match (bytes as u64, bytes_max.map(u64::from)) {
@@ -461,36 +455,36 @@ pub(crate) fn check_response_bytes(bytes: usize, bytes_max: Option<u32>) -> Resu
     }
 }
 
-/// Converts the rejection of a write into the rejection that clients get.
-fn rejected(rejection: quorate_crdt::WriteError) -> Rejection {
-    use quorate_crdt::WriteError as Why;
-    match rejection {
-        Why::Corrupt(error) => corrupt(error),
-        Why::TooManySiblings { count, limit } => Rejection::TooManySiblings {
+/// Converts a CRDT write error into the rejection that clients receive.
+fn to_rejection(error: quorate_crdt::WriteError) -> Rejection {
+    use quorate_crdt::WriteError;
+    match error {
+        WriteError::Corrupt(error) => corrupt(error),
+        WriteError::TooManySiblings { count, limit } => Rejection::TooManySiblings {
             count: count as u32,
             limit: limit as u32,
         },
-        Why::SiblingsTooLarge { size, limit } => Rejection::SiblingsTooLarge {
+        WriteError::SiblingsTooLarge { size, limit } => Rejection::SiblingsTooLarge {
             size: size as u64,
             limit: limit as u64,
         },
-        // These depend on the bucket or on the stored value, like the limit on siblings. So they
-        // are conflicts, and another write of the same kind may succeed.
-        Why::TooMany { .. }
-        | Why::TooLarge { .. }
-        | Why::TooManyIds { .. }
-        | Why::TooManyTotals { .. }
-        | Why::NotOneValue(_) => Rejection::Conflict(rejection.to_string()),
-        Why::Command(error) => Rejection::Conflict(error.message()),
-        Why::OutOfBounds { .. } | Why::VersionChanged => {
-            Rejection::ConditionFailed(rejection.to_string())
+        // Like the sibling limit, these depend on the bucket or the stored value. They are
+        // conflicts, because another write of the same kind may succeed.
+        WriteError::TooMany { .. }
+        | WriteError::TooLarge { .. }
+        | WriteError::TooManyIds { .. }
+        | WriteError::TooManyTotals { .. }
+        | WriteError::NotOneValue(_) => Rejection::Conflict(error.to_string()),
+        WriteError::Command(error) => Rejection::Conflict(error.message()),
+        WriteError::OutOfBounds { .. } | WriteError::VersionChanged => {
+            Rejection::ConditionFailed(error.to_string())
         }
-        Why::Kind(..)
-        | Why::Field(_)
-        | Why::Contradiction(_)
-        | Why::TooDeep
-        | Why::RemovalTooLarge { .. }
-        | Why::Overflow { .. }
-        | Why::TooOld { .. } => Rejection::InvalidArgument(rejection.to_string()),
+        WriteError::Kind(..)
+        | WriteError::Field(_)
+        | WriteError::Contradiction(_)
+        | WriteError::TooDeep
+        | WriteError::RemovalTooLarge { .. }
+        | WriteError::Overflow { .. }
+        | WriteError::TooOld { .. } => Rejection::InvalidArgument(error.to_string()),
     }
 }

@@ -1,7 +1,7 @@
 //! Compare-and-set: evaluates the preconditions of writes, for values of every kind.
 //!
-//! The replica that makes a write checks its condition in the same step. It looks at its own record
-//! together with what a read quorum has returned before. An expired value counts as absent.
+//! The replica that applies a write checks its condition in the same step, against its own record
+//! merged with the result of the preceding quorum read. An expired value counts as absent.
 
 use std::borrow::Cow;
 
@@ -11,52 +11,54 @@ use quorate_protocol::{Condition, Rejection};
 
 use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::KeyMutation;
 
 impl KeyMutation {
-    /// Checks the condition of the write, if it has one. `own` is the record of the replica that
-    /// makes the write.
+    /// Checks the write's condition, if it has one. `local` is this replica's record.
     ///
     /// # Errors
-    /// A rejection that says what the key has now.
+    /// Returns a rejection that describes the key's current state.
     pub(crate) fn check_condition(
         &self,
-        own: &Record,
+        local: &Record,
         session: Option<&Session>,
         now_ms: u64,
     ) -> Result<(), Rejection> {
         let Some(condition) = &self.condition else {
             return Ok(());
         };
-        let mut all = Cow::Borrowed(own);
+        let mut merged = Cow::Borrowed(local);
         if let Some(read) = self.read.as_ref().filter(|read| !read.is_empty()) {
-            all.to_mut().merge(read);
+            merged.to_mut().merge(read);
         }
-        // The condition was true when the operations were counted. This is a retry.
+        // This is a retry, and the condition held when the operations were first applied.
         if let Some(id) = self.write.id()
-            && self.rules.was_counted(&all, id, now_ms).map_err(corrupt)?
+            && self
+                .rules
+                .was_counted(&merged, id, now_ms)
+                .map_err(corrupt)?
         {
             return Ok(());
         }
-        // The condition is about what a read would have shown the client.
+        // Evaluate the condition against what a read in this session would return.
         if let Some(session) = session {
-            all = Cow::Owned(session.without_removed(&all));
+            merged = Cow::Owned(session.without_removed(&merged));
         }
         check(
             condition,
             self.rules,
-            &all,
+            &merged,
             self.write.context.as_ref(),
             now_ms,
         )
     }
 }
 
-/// Checks a condition. `record` is everything that is known of the key, `context` is the context of
-/// the write, and `now_ms` is the time of day.
+/// Checks a condition. `record` is everything that is known about the key, `context` is the write's
+/// context, and `now_ms` is the wall-clock time.
 ///
 /// # Errors
-/// A rejection that says what the key has now.
+/// Returns a rejection that describes the key's current state.
 fn check(
     condition: &Condition,
     rules: &'static dyn ValueSemantics,
@@ -66,10 +68,10 @@ fn check(
 ) -> Result<(), Rejection> {
     if *condition != Condition::Unchanged {
         let live = rules.shown_dots(record, now_ms).map_err(corrupt)?;
-        return holds(condition, &live).map_err(Rejection::ConditionFailed);
+        return check_live_dots(condition, &live).map_err(Rejection::ConditionFailed);
     }
-    let nothing = CausalContext::default();
-    let is_unchanged = rules.is_unchanged(record, context.unwrap_or(&nothing), now_ms);
+    let empty_context = CausalContext::default();
+    let is_unchanged = rules.is_unchanged(record, context.unwrap_or(&empty_context), now_ms);
     if is_unchanged.map_err(corrupt)? {
         Ok(())
     } else {
@@ -84,14 +86,17 @@ pub(super) fn key_changed() -> Rejection {
     )
 }
 
-/// Checks a condition. The error reports the current versions of the key.
-fn holds(condition: &Condition, live: &[Dot]) -> Result<(), String> {
+/// Checks a condition against a key's live dots. The error reports the current versions.
+fn check_live_dots(condition: &Condition, live: &[Dot]) -> Result<(), String> {
     match (condition, live) {
         (Condition::Absent, []) | (Condition::Present, [_, ..]) | (Condition::Unchanged, _) => {
             Ok(())
         }
         (Condition::Dots(named), [only]) if named.contains(&only.to_string()) => Ok(()),
-        (Condition::Absent, current) => Err(format!("key already exists ({})", values(current))),
+        (Condition::Absent, current) => Err(format!(
+            "key already exists ({})",
+            describe_versions(current)
+        )),
         (Condition::Present, []) => Err("key does not exist".to_owned()),
         (Condition::Dots(_), []) => Err("key no longer exists".to_owned()),
         (Condition::Dots(_), [only]) => Err(format!(
@@ -99,13 +104,13 @@ fn holds(condition: &Condition, live: &[Dot]) -> Result<(), String> {
         )),
         (Condition::Dots(_), current) => Err(format!(
             "version mismatch: key has {}; read the key again and write with the returned context",
-            values(current)
+            describe_versions(current)
         )),
     }
 }
 
-/// The number of values, and the first of them by dot.
-fn values(dots: &[Dot]) -> String {
+/// Formats the number of values and their first few dots, for an error message.
+fn describe_versions(dots: &[Dot]) -> String {
     const NAMED_MAX: usize = 5;
     let named: Vec<String> = dots.iter().take(NAMED_MAX).map(Dot::to_string).collect();
     let named = named.join(", ");
@@ -137,7 +142,7 @@ mod tests {
 
     #[test]
     fn expired_values_count_as_absent() {
-        let holds = |condition: &Condition, record: &Record, now| {
+        let check_at = |condition: &Condition, record: &Record, now| {
             check(
                 condition,
                 quorate_crdt::ValueKind::MultiValue.rules(),
@@ -147,19 +152,19 @@ mod tests {
             )
         };
         let two = record(&[1, 2]);
-        assert!(holds(&Condition::Absent, &two, 101).is_err());
-        assert_eq!(holds(&Condition::Absent, &two, 102), Ok(()));
-        assert!(holds(&Condition::Present, &two, 102).is_err());
+        assert!(check_at(&Condition::Absent, &two, 101).is_err());
+        assert_eq!(check_at(&Condition::Absent, &two, 102), Ok(()));
+        assert!(check_at(&Condition::Present, &two, 102).is_err());
         let only = Condition::Dots(vec!["a1b2c3d4:2".to_owned()]);
-        assert_eq!(holds(&only, &two, 101), Ok(()));
-        assert!(holds(&only, &two, 100).is_err(), "both are still live");
+        assert_eq!(check_at(&only, &two, 101), Ok(()));
+        assert!(check_at(&only, &two, 100).is_err(), "both are still live");
     }
 
     #[test]
     fn a_false_condition_names_the_current_values() {
         let dots = |dots: &[&str]| Condition::Dots(dots.iter().map(|d| (*d).to_owned()).collect());
         let one = || dots(&["a1b2c3d4:1"]);
-        for (condition, counters, says) in [
+        for (condition, counters, expected_message) in [
             (Condition::Absent, &[][..], None),
             (Condition::Absent, &[1], Some("(version a1b2c3d4:1)")),
             (
@@ -183,18 +188,21 @@ mod tests {
             ),
             (dots(&[]), &[1], Some("version mismatch")),
         ] {
-            let held = check(
+            let result = check(
                 &condition,
                 quorate_crdt::ValueKind::MultiValue.rules(),
                 &record(counters),
                 None,
                 100,
             );
-            match says {
-                None => assert_eq!(held, Ok(()), "{condition:?} {counters:?}"),
-                Some(says) => {
-                    let why = held.expect_err("the condition is false").to_string();
-                    assert!(why.contains(says), "{condition:?} {counters:?}: {why}");
+            match expected_message {
+                None => assert_eq!(result, Ok(()), "{condition:?} {counters:?}"),
+                Some(expected_message) => {
+                    let message = result.expect_err("the condition is false").to_string();
+                    assert!(
+                        message.contains(expected_message),
+                        "{condition:?} {counters:?}: {message}"
+                    );
                 }
             }
         }

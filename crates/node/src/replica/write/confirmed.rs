@@ -1,9 +1,9 @@
 //! Hides stale values from the writes that a recovering or bootstrapping vnode coordinates
 //! (decision 50).
 //!
-//! After a rollback, a record may have values that were deleted long ago. So conditions and replies
-//! use only its *confirmed* values: those that the quorum read before the write has found, and
-//! those that the vnode has written since its start.
+//! After a rollback, a record may contain values that were deleted long ago. Conditions and replies
+//! therefore use only its *confirmed* values: those returned by the preceding quorum read, and
+//! those that the vnode has written since startup.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use quorate_protocol::{Rejection, VnodeId};
 
 use crate::permissions::Permission;
 use crate::replica::Replica;
-use crate::replica::write::WriteResult;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::{KeyMutation, WriteResult};
 
 impl KeyMutation {
     /// Whether the change is computed from confirmed values, because its result reaches the client.
@@ -28,8 +27,8 @@ impl KeyMutation {
         }
     }
 
-    /// Whether an unconfirmed value could change the outcome of the write. A delete, and a new
-    /// expiry of whole values, concern only the values that their read has found.
+    /// Whether an unconfirmed value could change the outcome of the write. A delete, or a TTL
+    /// change on whole values, affects only the values that its read returned.
     fn depends_on_all_values(&self) -> bool {
         self.condition.is_some()
             || match self.write.action {
@@ -44,47 +43,54 @@ impl<W> Replica<W> {
     /// The confirmed part of a record, before a write. The vnode must be loaded.
     ///
     /// # Errors
-    /// If the write depends on an unconfirmed value. That value may be deleted, or it may be an
-    /// acknowledged write that a sloppy read has missed.
+    /// Fails if the write depends on an unconfirmed value, which may either have been deleted, or
+    /// be an acknowledged write that a sloppy read missed.
     pub(super) fn confirmed_for_write<'a>(
         &mut self,
         vnode: VnodeId,
         plan: &KeyMutation,
-        own: &'a Record,
+        local: &'a Record,
     ) -> Result<Cow<'a, Record>, Rejection> {
-        let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
-        let is_in_doubt = plan.read.is_none() || confirmed.live().len() < own.live().len();
+        let confirmed =
+            self.confirmed_part(vnode, plan.read.as_ref().unwrap_or(&Record::new()), local);
+        let is_in_doubt = plan.read.is_none() || confirmed.live().len() < local.live().len();
         if is_in_doubt && plan.needs_primary && plan.depends_on_all_values() {
-            let why = "local state may be incomplete; awaiting confirmation from other replicas";
-            return Err(Rejection::Recovering(why.to_owned()));
+            let reason = "local state may be incomplete; awaiting confirmation from other replicas";
+            return Err(Rejection::Recovering(reason.to_owned()));
         }
         Ok(confirmed)
     }
 
-    /// The result of a write, with what its response may show. `own` is the record after the write.
-    pub(super) fn written(
+    /// Builds the result of a write, including the record that its response may return. `local` is
+    /// the record after the write.
+    pub(super) fn build_write_result(
         &mut self,
         vnode: VnodeId,
         plan: &KeyMutation,
         change: Change,
-        own: Arc<Record>,
+        local: Arc<Record>,
     ) -> WriteResult {
         if self.may(Permission::ServeQuorumReads, vnode) {
-            return WriteResult::new(plan, change, own);
+            return WriteResult::new(plan, change, local);
         }
         let Some(read) = &plan.read else {
             return WriteResult {
                 may_show: false,
-                ..WriteResult::new(plan, change, own)
+                ..WriteResult::new(plan, change, local)
             };
         };
-        let mut shown = self.confirmed(vnode, read, &own).into_owned();
-        shown.merge(read);
-        shown.merge(&change.record);
-        WriteResult::new(plan, change, Arc::new(shown))
+        let mut visible = self.confirmed_part(vnode, read, &local).into_owned();
+        visible.merge(read);
+        visible.merge(&change.record);
+        WriteResult::new(plan, change, Arc::new(visible))
     }
 
-    fn confirmed<'a>(&mut self, vnode: VnodeId, read: &Record, own: &'a Record) -> Cow<'a, Record> {
+    fn confirmed_part<'a>(
+        &mut self,
+        vnode: VnodeId,
+        read: &Record,
+        local: &'a Record,
+    ) -> Cow<'a, Record> {
         let generator = self.generator(vnode);
         let is_confirmed = |value: &Sibling| {
             let dot = value.range.dot;
@@ -92,16 +98,17 @@ impl<W> Replica<W> {
                 || read.find(dot).is_some()
                 || read.tombstones().contains(dot)
         };
-        if own.live().iter().all(is_confirmed) {
-            return Cow::Borrowed(own);
+        if local.live().iter().all(is_confirmed) {
+            return Cow::Borrowed(local);
         }
-        // An unconfirmed value may have replaced others. Their tombstones are left out with it, or
-        // the response or another replica would have neither value. Values of the read that this
-        // vnode has written since its start keep theirs, because their successors are confirmed.
+        // An unconfirmed value may have replaced others. Omit their tombstones along with it, or
+        // the response or another replica would end up with neither value. Keep the tombstones of
+        // values in `read` that this vnode wrote since startup, because their successors are
+        // confirmed.
         let found = read.live().iter().map(|value| value.range.dot);
         let created: DotSet = found.filter(|dot| generator.has_created(*dot)).collect();
-        let tombstones = own.tombstones().intersection(&created);
-        let live = own.live().iter().filter(|value| is_confirmed(value));
+        let tombstones = local.tombstones().intersection(&created);
+        let live = local.live().iter().filter(|value| is_confirmed(value));
         Cow::Owned(Record::from_parts(live.cloned().collect(), tombstones))
     }
 }

@@ -1,17 +1,17 @@
-//! Protects extensions of a TTL that this replica has missed (rule R16).
+//! Protects TTL extensions that this replica has missed (rule R16).
 //!
-//! A value may have expired in this replica's record, while other replicas know a later expiry
-//! time. A write that would remove or restart the value for that reason is not made. Its
-//! coordinator reads a quorum first, and the write then decides on the merged record.
+//! A value may have expired in this replica's record while other replicas know a later expiry time.
+//! A write that would remove or reinitialize the value for that reason is deferred: its coordinator
+//! first reads a quorum, and the write then runs against the merged record.
 
 use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
 use quorate_protocol::Rejection;
 
 use crate::replica::record_cache::LoadedRecord;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::KeyMutation;
 
-/// Why a replica has not made a write. Nothing was changed, and no dot was created.
+/// Why a replica did not apply a write. Nothing was changed, and no dot was consumed.
 #[derive(Debug)]
 pub(crate) enum LocalWriteError {
     Rejected(Rejection),
@@ -25,7 +25,7 @@ impl From<Rejection> for LocalWriteError {
     }
 }
 
-/// Whether a write has asked other replicas for the expiry times of a key.
+/// Whether a write has read a key's expiry times from other replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ExpiryReadState {
     NotTried,
@@ -36,16 +36,16 @@ pub(crate) enum ExpiryReadState {
 }
 
 impl KeyMutation {
-    /// Whether `own` has expired values that matter to the write, and that no read has confirmed.
-    pub(super) fn has_unconfirmed_expiry(&self, own: &LoadedRecord, now_ms: u64) -> bool {
+    /// Whether `local` has expired values that matter to the write, and that no read has confirmed.
+    pub(super) fn has_unconfirmed_expiry(&self, local: &LoadedRecord, now_ms: u64) -> bool {
         let kind = self.rules.properties();
         // The other writes replace a value whether it has expired or not, or change nothing.
         let depends_on_expiry = match &self.write.action {
             Action::Put(_) => kind.has_siblings && self.write.context.is_some(),
             Action::Change(change) if kind.has_commands => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
-                // In a single region, the owner has every extension. If it may be behind, the write
-                // has planned a read already.
+                // In a single region, the write owner knows every extension. If it may be stale,
+                // the write has already planned a read.
                 self.has_several_regions
                     && !self.write.only_reads()
                     && (!is_blind || self.condition.is_some())
@@ -55,18 +55,18 @@ impl KeyMutation {
         };
         self.expiry_read == ExpiryReadState::NotTried
             && depends_on_expiry
-            && own.has_expired_values(now_ms)
+            && local.has_expired_values(now_ms)
     }
 
-    /// Whether the write would begin a new value of many items, because `own` shows none.
-    pub(super) fn restarts(&self, own: &Record, now_ms: u64) -> bool {
-        self.rules.properties().has_items && self.rules.has_value(own, now_ms) == Ok(false)
+    /// Whether the write would create a new collection, because `local` has no visible value.
+    pub(super) fn creates_new_collection(&self, local: &Record, now_ms: u64) -> bool {
+        self.rules.properties().has_items && self.rules.has_value(local, now_ms) == Ok(false)
     }
 
-    /// Whether a change removes expired values of `own` that its client has not replaced.
-    pub(super) fn removes_expired(&self, own: &Record, change: &Record, now_ms: u64) -> bool {
+    /// Whether a change removes expired values of `local` that its client has not replaced.
+    pub(super) fn removes_expired(&self, local: &Record, change: &Record, now_ms: u64) -> bool {
         let context = self.write.context.as_ref();
-        let mut expired = own.expired(now_ms).map(|range| range.dot);
+        let mut expired = local.expired(now_ms).map(|range| range.dot);
         expired.any(|dot| {
             change.tombstones().contains(dot) && !context.is_some_and(|context| context.has(dot))
         })

@@ -12,30 +12,29 @@ use quorate_storage::{Batch, DurabilityLevel};
 
 use crate::cluster::clocks::WallClock;
 use crate::replica::Replica;
-use crate::replica::durability::{CommitBarrier, level_of};
+use crate::replica::durability::{CommitBarrier, durability_level};
 use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::rows::records::RecordIndexInfo;
 use crate::replica::session::live_dots;
-use crate::replica::write::reserve;
 
 /// Where a record comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MergeSource {
-    /// A client's write, a delayed copy of one, or a read repair. The replica stores all its
-    /// tombstones, even if the removed value was here and is gone. `durable` says whether the
-    /// acknowledgement must wait for a sync.
+    /// A client's write, a delayed duplicate of one, or a read repair. The replica stores all its
+    /// tombstones, even those of values that it has already removed. `durable` indicates whether
+    /// the acknowledgement must wait for a sync.
     Write { durable: bool },
-    /// Like a durable [`MergeSource::Write`], for a chosen entry of a linearizable vnode. It needs
-    /// no room, because the proposer and the acceptor have checked that before (rule L8).
+    /// Like a durable [`MergeSource::Write`], for a chosen entry of a linearizable vnode. It skips
+    /// the disk space check, which the proposer and the acceptor have already made (rule L8).
     Chosen,
-    /// An exchange, or tombstone garbage collection. The replica does not store a tombstone if the
-    /// removed value was here and is gone. Otherwise, the tombstone would go back and forth between
-    /// replicas that have purged it and replicas that have not. If the record also has a value that
-    /// is new here, the replica stores all its tombstones.
+    /// An exchange, or tombstone garbage collection. The replica does not store the tombstone of a
+    /// value that it has already removed, or the tombstone would bounce between replicas that have
+    /// purged it and those that have not. If the record also brings a new value, all its tombstones
+    /// are stored.
     Replica,
-    /// Like [`MergeSource::Replica`], from the other replica of an exchange that this node began.
-    /// Its values are not deleted there, so [`Replica::peer_seen`] does not reject them.
+    /// Like [`MergeSource::Replica`], from the partner in an exchange that this node started. Its
+    /// values are live there, so [`Replica::peer_seen`] does not reject them.
     OwnExchange,
     /// Like [`MergeSource::Replica`], but the replica stores nothing, and its clock gets no dots.
     DryRun,
@@ -55,14 +54,13 @@ pub(in crate::replica) struct MergeBatch {
     rows: Vec<Bytes>,
 }
 
-/// The result of merging something into a record.
+/// The result of merging an incoming record into a stored one.
 #[derive(Debug)]
 pub(in crate::replica) struct MergeResult {
-    /// The record afterwards.
+    /// The merged record.
     pub(super) record: Arc<Record>,
-    /// Whether the merge must not be acknowledged, because a missing-value check has to decide
-    /// first. This is so for values that this replica never had, and for records that wait for the
-    /// check as a whole.
+    /// Whether the merge must not be acknowledged until a missing-value check has run. This applies
+    /// to values that this replica never had, and to records that are deferred as a whole.
     awaits_check: bool,
 }
 
@@ -71,8 +69,8 @@ impl<W> Replica<W> {
     /// [`Replica::wait_for`] before acknowledging the merge.
     ///
     /// # Errors
-    /// A rejection. Some of the changes may be stored then. The others will arrive through
-    /// anti-entropy.
+    /// Returns a rejection. Some of the changes may have been stored, and the others will arrive
+    /// through anti-entropy.
     pub(crate) fn merge(&mut self, merge: &MergeRequest) -> Result<CommitBarrier, Rejection> {
         self.check_disk()?;
         self.check_backlog()?;
@@ -96,14 +94,17 @@ impl<W> Replica<W> {
                     .ok()
             })
             .collect();
-        if dependencies.is_ok_and(|dots| are_live(&dots, &records)) {
+        if dependencies.is_ok_and(|dots| are_all_live(&dots, &records)) {
             return None;
         }
         let mut live = DotSet::new();
         for record in &records {
             live.join(&record.live().iter().map(|item| item.range.dot).collect());
         }
-        let keys = merge.changes.iter().map(|it| (it.bucket, it.key.clone()));
+        let keys = merge
+            .changes
+            .iter()
+            .map(|change| (change.bucket, change.key.clone()));
         Some(MissingDependencies {
             vnode: merge.vnode,
             keys: keys.collect(),
@@ -129,14 +130,24 @@ impl<W> Replica<W> {
             // Otherwise, only some of the changes would be rejected.
             self.check_space_for_all(merge, &incoming)?;
         }
-        let (mut changes, mut rejected) = (MergeBatch::default(), None);
+        let mut changes = MergeBatch::default();
+        let mut rejected = None;
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
-            let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
-            let merged = match self.header_to_merge(merge, incoming) {
-                Some(header) => self.already_removed(at, incoming).and_then(|removed| {
-                    self.merge_record(at, header.into(), &removed, incoming, source, &mut changes)
-                }),
-                None => self.load_and_merge(at, incoming, source, &mut changes),
+            let key_ref = KeyRef::new(merge.vnode, change.bucket, &change.key);
+            let merged = match self.header_for_merge(merge, incoming) {
+                Some(header) => self
+                    .dots_with_residual_tombstones(key_ref, incoming)
+                    .and_then(|removed| {
+                        self.merge_record(
+                            key_ref,
+                            header.into(),
+                            &removed,
+                            incoming,
+                            source,
+                            &mut changes,
+                        )
+                    }),
+                None => self.load_and_merge(key_ref, incoming, source, &mut changes),
             };
             match merged {
                 Ok(merged) if merged.awaits_check => {
@@ -148,14 +159,13 @@ impl<W> Replica<W> {
                 Err(rejection) => rejected = Some(rejection),
             }
         }
-        let due = self.commit_merged(merge.vnode, changes, source);
+        let barrier = self.commit_merged(merge.vnode, changes, source);
         // Do not acknowledge the merge if this replica has not stored all of it.
-        rejected.map_or(Ok(due), Err)
+        rejected.map_or(Ok(barrier), Err)
     }
 
-    /// Merges an incoming record into one that was just loaded, and commits the result. Returns the
-    /// record afterwards.
-    pub(in crate::replica) fn apply(
+    /// Merges an incoming record into one that was just loaded, commits the result, and returns it.
+    pub(in crate::replica) fn merge_and_commit(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
@@ -165,15 +175,21 @@ impl<W> Replica<W> {
         source: MergeSource,
     ) -> Result<Record, Rejection> {
         let mut changes = MergeBatch::default();
-        let at = KeyRef::new(id, bucket, key);
-        let removed = self.already_removed(at, incoming)?;
-        let merged =
-            self.merge_record(at, record.into(), &removed, incoming, source, &mut changes)?;
+        let key_ref = KeyRef::new(id, bucket, key);
+        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        let merged = self.merge_record(
+            key_ref,
+            record.into(),
+            &removed,
+            incoming,
+            source,
+            &mut changes,
+        )?;
         self.commit_merged(id, changes, source);
         Ok(Arc::unwrap_or_clone(merged.record))
     }
 
-    /// Commits merged records together. Returns when the merge may be acknowledged.
+    /// Commits a batch of merged records. Returns the barrier for acknowledging the merge.
     pub(in crate::replica) fn commit_merged(
         &mut self,
         id: VnodeId,
@@ -184,14 +200,14 @@ impl<W> Replica<W> {
         // Even if nothing changed, the acknowledgement waits for the last commit, because the
         // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
         // request one.
-        let level = level_of(matches!(
+        let level = durability_level(matches!(
             source,
             MergeSource::Write { durable: true } | MergeSource::Chosen
         ));
         if !changes.batch.is_empty() {
             self.commit_numbered(changes.batch, level);
             for row in changes.rows {
-                self.note_unwritten(row);
+                self.mark_row_unwritten(row);
             }
         } else if level == DurabilityLevel::Synced {
             self.request_sync();
@@ -202,34 +218,37 @@ impl<W> Replica<W> {
     /// Merges an incoming record into the stored one, and adds the result to `changes`.
     pub(in crate::replica) fn load_and_merge(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         incoming: &Record,
         source: MergeSource,
         changes: &mut MergeBatch,
     ) -> Result<MergeResult, Rejection> {
         let record = if source.is_write() {
-            self.take_record(at)?
+            self.take_record(key_ref)?
         } else {
-            self.load_record(at.vnode, at.bucket, at.key)?.into()
+            self.load_record(key_ref.vnode, key_ref.bucket, key_ref.key)?
+                .into()
         };
-        let removed = self.already_removed(at, incoming)?;
-        self.merge_record(at, record, &removed, incoming, source, changes)
+        let removed = self.dots_with_residual_tombstones(key_ref, incoming)?;
+        self.merge_record(key_ref, record, &removed, incoming, source, changes)
     }
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
-    /// `already_removed` is the result of [`Replica::already_removed`].
+    /// `already_removed` is the result of [`Replica::dots_with_residual_tombstones`].
     pub(super) fn merge_record(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         loaded: LoadedRecord,
         already_removed: &DotSet,
         incoming: &Record,
         source: MergeSource,
         changes: &mut MergeBatch,
     ) -> Result<MergeResult, Rejection> {
-        let (id, bucket, key) = (at.vnode, at.bucket, at.key);
-        let row = Bytes::from(at.row());
-        self.note_removals(&row, incoming);
+        let id = key_ref.vnode;
+        let bucket = key_ref.bucket;
+        let key = key_ref.key;
+        let row = Bytes::from(key_ref.row());
+        self.check_removal_watch(&row, incoming);
         let LoadedRecord {
             record: mut shared,
             large,
@@ -238,94 +257,107 @@ impl<W> Replica<W> {
         let before = large
             .as_ref()
             .map_or_else(|| RecordIndexInfo::of(record), |large| large.info.clone());
-        // A stored delta can express only what `admit` does. Other changes rewrite the whole
+        // A stored delta can express only what `admit` does, so other changes rewrite the whole
         // record.
-        let mut large = large.filter(|_| already_removed.is_empty() && !is_missing_data(incoming));
+        let is_incremental =
+            large.is_some() && already_removed.is_empty() && !is_missing_data(incoming);
+        let mut large = if is_incremental { large } else { None };
         if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
             tombstones.join(already_removed);
             *record = Record::from_parts(record.live().to_vec(), tombstones);
         }
         let dots = self.dots(id).expect("they were just loaded");
-        let of_peer = self
-            .peer_seen(id)
-            .filter(|_| source != MergeSource::OwnExchange);
-        let seen = &Union(dots.seen(), of_peer);
-        let mut alive = Cow::Borrowed(incoming);
-        let mut to_check = values_to_check(record, &alive, seen);
+        let peer_seen = if source == MergeSource::OwnExchange {
+            None
+        } else {
+            self.peer_seen(id)
+        };
+        let seen = &Union(dots.seen(), peer_seen);
+        let mut candidate = Cow::Borrowed(incoming);
+        let mut to_check = values_blocking_merge(record, &candidate, seen);
         to_check.retain(|value| !self.found_deleted.contains(&value.range.dot));
         let must_wait = !to_check.is_empty();
         if must_wait {
             // Merge nothing now. `admit` rejects these values, and they are queued for a check. The
             // rest of the record waits as well.
-            alive = Cow::Owned(Record::from_parts(to_check, DotSet::new()));
+            candidate = Cow::Owned(Record::from_parts(to_check, DotSet::new()));
         }
         // `admit` does not store a tombstone if all its dots are in `known`. Two kinds of records
         // need all their tombstones, so `known` is empty for them:
         // - A client's write. The value that it removes may be missing here because it was lost.
         // - A record with a value that is new here. This replica may send that value to a replica
         //   that still has the value that it replaced. Then it must send the tombstone too.
-        let nothing = DotSet::new();
-        let brings_value = || {
-            let mut values = alive.live().iter().map(|s| s.range.dot);
-            values.any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot))
-        };
-        let known: &dyn DotView = if source.is_write() || brings_value() {
-            &nothing
+        let no_dots = DotSet::new();
+        let keeps_all_tombstones = source.is_write()
+            || candidate
+                .live()
+                .iter()
+                .map(|s| s.range.dot)
+                .any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot));
+        let known: &dyn DotView = if keeps_all_tombstones {
+            &no_dots
         } else {
             dots.clock()
         };
-        let lacks_data = large.is_none() && (is_missing_data(record) || is_missing_data(&alive));
-        let own = lacks_data.then(|| record.clone());
+        let lacks_data =
+            large.is_none() && (is_missing_data(record) || is_missing_data(&candidate));
+        let original = lacks_data.then(|| record.clone());
         let (change, diff) = match large {
-            Some(_) => record.admit_with_diff(&alive, known, seen),
-            None => (record.admit(&alive, known, seen), RecordDiff::default()),
+            Some(_) => record.admit_with_diff(&candidate, known, seen),
+            None => (record.admit(&candidate, known, seen), RecordDiff::default()),
         };
-        if let Some(own) = &own {
-            keep_data_deleted(record, own, &alive, self.wall_clock);
+        if let Some(original) = &original {
+            keep_data_deleted(record, original, &candidate, self.wall_clock);
         }
-        let is_same = own.map_or(change.is_none(), |own| own == *record);
+        let is_same = original.map_or(change.is_none(), |original| original == *record);
         let has_unknown = change
             .already_seen
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !is_same;
-        let has_missed_writes = incoming.is_self_contained() && has_unseen_end(incoming, seen);
-        let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_space);
+        let has_missed_writes =
+            incoming.is_self_contained() && has_unseen_tombstone_end(incoming, seen);
         if source == MergeSource::DryRun {
             // The bootstrap repeats its exchange for as long as this replica rejects a value.
-            self.queue_check(id, bucket, key, &change.already_seen);
+            self.queue_missing_value_check(id, bucket, key, &change.already_seen);
             return Ok(MergeResult {
                 record: shared,
                 awaits_check: must_wait || has_unknown,
             });
         }
-        if source != MergeSource::Chosen && change.added.iter().any(adds) {
-            // Reject the whole record. If this replica stored the tombstones without the value, it
-            // would show neither the old value nor the new one.
-            self.reserve_space(at, record, source)?;
+        if source != MergeSource::Chosen
+            && change
+                .added
+                .iter()
+                .any(|dot| record.find(*dot).is_some_and(needs_space))
+        {
+            // Reject the whole record. Storing the tombstones without the value would leave neither
+            // the old value nor the new one visible.
+            self.reserve_space(key_ref, record, source)?;
         }
         let batch = &mut changes.batch;
         if changed {
             match large.take() {
-                Some(state) => large = self.put_incremental(at, state, record, &diff, batch),
+                Some(state) => large = self.put_incremental(key_ref, state, record, &diff, batch),
                 None => self.put_record(id, bucket, key, &before, record, batch),
             }
             changes.rows.push(row);
         }
         let dots = self.dots_mut(id).expect("they were just loaded");
-        let merged: &Record = if must_wait { &alive } else { incoming };
+        let merged: &Record = if must_wait { &candidate } else { incoming };
         dots.add_merged(merged, &change);
         debug_assert!(
             dots.clock().uncovered(&live_dots(record)).is_empty(),
             "the clock contains all live dots"
         );
-        self.queue_check(id, bucket, key, &change.already_seen);
+        self.queue_missing_value_check(id, bucket, key, &change.already_seen);
         if has_missed_writes {
-            self.note_holes(id, incoming.tombstones());
+            self.record_clock_gaps(id, incoming.tombstones());
         }
         let record = Arc::clone(&shared);
-        self.record_cache.insert(at, LoadedRecord { record, large });
+        self.record_cache
+            .insert(key_ref, LoadedRecord { record, large });
         Ok(MergeResult {
             record: shared,
             awaits_check: must_wait || has_unknown,
@@ -333,8 +365,13 @@ impl<W> Replica<W> {
     }
 }
 
+/// Whether a full disk rejects a new sibling. Like deletes, expiry times and removals are accepted.
+pub(super) fn needs_space(new: &Sibling) -> bool {
+    !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
+}
+
 /// Whether each dot is live in one of the records.
-fn are_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
+fn are_all_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
     dots.iter().all(|(actor, intervals)| {
         intervals
             .iter()
@@ -344,42 +381,48 @@ fn are_live(dots: &DotSet, records: &[Arc<Record>]) -> bool {
     })
 }
 
-/// Returns incoming values that this replica has seen and no longer has, but only if the same
-/// record also removes a value that is live here. Then the whole record has to wait for a
-/// missing-value check. If this replica merged only the tombstones, it would show neither the old
-/// value nor the new one.
+/// Returns the incoming values that this replica has seen but no longer has, if the incoming record
+/// also removes a value that is live here. The whole record must then wait for a missing-value
+/// check, because merging only the tombstones would leave neither the old value nor the new one
+/// visible.
 ///
 /// The record also waits if one of these values is an id chunk, because a replica must not store a
 /// total without its ids.
-fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
-    let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
-
-    let is_late = |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot);
-    let brings = record
+fn values_blocking_merge(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
+    let missing: Vec<_> = record
         .find_each(incoming)
-        .filter_map(|(theirs, mine)| mine.is_none().then_some(theirs));
-    let late = Vec::from_iter(brings.filter(|s| is_late(s.range.dot)).cloned());
-    let has_ids = late.iter().any(|item| operation_ids(&item.payload) > 0);
-    if has_ids || (!late.is_empty() && record.live().iter().any(removes)) {
-        late
+        .filter_map(|(remote, local)| local.is_none().then_some(remote))
+        .filter(|s| seen.contains(s.range.dot) && !record.tombstones().contains(s.range.dot))
+        .cloned()
+        .collect();
+    if missing.is_empty() {
+        return missing;
+    }
+    let has_ids = missing.iter().any(|item| operation_ids(&item.payload) > 0);
+    if has_ids
+        || record
+            .live()
+            .iter()
+            .any(|s| incoming.tombstones().contains(s.range.dot))
+    {
+        missing
     } else {
         Vec::new()
     }
 }
 
 /// Whether a tombstone interval of the record ends with a dot that is not in `seen`.
-fn has_unseen_end(record: &Record, seen: &dyn DotView) -> bool {
+fn has_unseen_tombstone_end(record: &Record, seen: &dyn DotView) -> bool {
     record.tombstones().iter().any(|(actor, intervals)| {
         let mut ends = intervals.iter().map(|(_, counter)| Dot { actor, counter });
         ends.any(|dot| !seen.contains(dot))
     })
 }
 
-/// The changes of a merge, decoded.
+/// Decodes the changes of a merge request.
 ///
 /// # Errors
-/// A rejection, if a record is malformed or a key comes twice. The second change of a key would
-/// replace the first.
+/// Rejects a malformed record, or a duplicate key, whose second change would replace the first.
 pub(crate) fn decode_changes(merge: &MergeRequest) -> Result<Vec<Record>, Rejection> {
     let mut keys = BTreeSet::new();
     if merge.changes.len() > 1
@@ -398,15 +441,16 @@ pub(crate) fn decode_changes(merge: &MergeRequest) -> Result<Vec<Record>, Reject
         .map_err(|e| Rejection::Malformed(format!("cannot decode the record to merge: {e}")))
 }
 
-/// Completes the merge of `own` and `incoming`, if one of them lacks data (decision 40). The data
-/// of an expired value stays deleted. Any other value keeps the data that the merge has restored.
+/// Completes the merge of `local` and `incoming` if either has had data stripped (decision 40). The
+/// data of an expired value remains deleted, so that a returning replica does not refill the disks
+/// of the others. Any other value keeps the data that the merge has restored.
 ///
-/// So a replica that returns does not refill the disks of the others. This replica rejects data as
-/// soon as it hides the value. It deletes its own data only if its sweep may do the same. So it
-/// keeps the data of a Redis value, because a third replica may know an extension and need it.
-fn keep_data_deleted(merged: &mut Record, own: &Record, incoming: &Record, clock: WallClock) {
-    if quorate_crdt::may_delete_data_alone(merged) {
-        quorate_crdt::repeat_deletion(merged, incoming, clock.expired_up_to_ms);
+/// This replica rejects incoming data as soon as it hides the value, but deletes its own data only
+/// if its sweep would. It therefore keeps the data of a Redis value, because a third replica may
+/// know of a TTL extension and need it.
+fn keep_data_deleted(merged: &mut Record, local: &Record, incoming: &Record, clock: WallClock) {
+    if quorate_crdt::may_strip_without_confirmation(merged) {
+        quorate_crdt::reapply_data_deletion(merged, incoming, clock.expired_up_to_ms);
     }
-    quorate_crdt::repeat_deletion(merged, own, clock.now_ms);
+    quorate_crdt::reapply_data_deletion(merged, local, clock.now_ms);
 }

@@ -1,4 +1,4 @@
-//! Writes of clients, and the merge of records from other replicas.
+//! Client writes, and the merging of records from other replicas.
 
 pub(crate) mod change;
 mod compute;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
-use quorate_crdt::{CausalContext, Change, Omission, SyncState};
-use quorate_protocol::{Rejection, VnodeId};
+use quorate_crdt::{CausalContext, Change, Omission, SyncState, ValueSemantics};
+use quorate_protocol::{BucketId, Condition, Rejection, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::replica::Replica;
@@ -25,11 +25,10 @@ use crate::replica::record_cache::LoadedRecord;
 use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
-use crate::replica::write::change::KeyMutation;
-use crate::replica::write::extensions::LocalWriteError;
+use crate::replica::write::extensions::{ExpiryReadState, LocalWriteError};
 use crate::replica::write::merge::{MergeBatch, MergeSource};
 
-/// A write as the coordinator hands it to its own vnode. Only that vnode can create the dots.
+/// A write as the coordinator passes it to its local vnode, which alone can create the dots.
 #[derive(Debug)]
 pub(crate) struct VnodeWrite {
     /// The unreachable replicas for which this node stores the write as hints. `None` if this node
@@ -42,18 +41,49 @@ pub(crate) struct VnodeWrite {
     /// Whether the acknowledgement must wait for a sync.
     pub(crate) durable: bool,
     /// The minimum timestamp of the write, in milliseconds since the Unix epoch. It only matters
-    /// where the latest write wins.
+    /// for last-write-wins values.
     pub(crate) not_before_ms: u64,
     /// The maximum total size of the siblings of a key after the write, in bytes.
     pub(crate) siblings_bytes_max: usize,
     /// The maximum size of a record after a write with `allow_oversized`, in bytes.
     pub(crate) record_bytes_max: usize,
-    /// The memory that the client has for the replies to its commands, in bytes.
+    /// The client's memory limit for the replies to its commands, in bytes.
     pub(crate) response_bytes_max: Option<u32>,
     /// The minimum time until a tombstone is purged, in milliseconds.
     pub(crate) tombstones_kept_ms: u64,
     pub(crate) chunk_ids_max: usize,
     pub(crate) sync_state: SyncState,
+}
+
+/// The change that a client write makes to one key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyMutation {
+    pub(crate) bucket: BucketId,
+    /// The bucket's name, for error messages.
+    pub(crate) bucket_name: Arc<str>,
+    pub(crate) key: Bytes,
+    pub(crate) rules: &'static dyn ValueSemantics,
+    pub(crate) write: quorate_crdt::Write,
+    /// The result of the pre-read, if any. Empty if a freshness check has confirmed the local copy.
+    pub(crate) read: Option<Record>,
+    /// Whether a write quorum already stores all of `read`, so that the delta need not carry it.
+    pub(crate) is_read_replicated: bool,
+    /// Whether the pre-read has found no primary to repair.
+    pub(crate) replicas_agree: bool,
+    pub(crate) expiry_read: ExpiryReadState,
+    /// Whether the write is rejected unless a complete primary supplies the current value.
+    pub(crate) needs_primary: bool,
+    /// The precondition, checked atomically with the write. Of several conflicting conditional
+    /// writes with the same coordinator, only one succeeds.
+    pub(crate) condition: Option<Condition>,
+    /// The maximum number of siblings after a put.
+    pub(crate) max_siblings: usize,
+    /// Whether only [`VnodeWrite::record_bytes_max`] limits the value.
+    pub(crate) allow_oversized: bool,
+    /// Whether the key has replicas in several regions.
+    pub(crate) has_several_regions: bool,
+    /// Whether the write probably needs only the header of the record.
+    pub(crate) tries_header: bool,
 }
 
 /// The result of a write to one key.
@@ -65,15 +95,15 @@ pub(crate) struct WriteResult {
     pub(crate) omission: Omission,
     /// Whether the change has any value or tombstone.
     pub(crate) has_effect: bool,
-    /// The context that names exactly the values that a put has stored (rule R8). Empty for all
-    /// other writes.
+    /// The context that covers exactly the values stored by a put (rule R8). Empty for all other
+    /// writes.
     pub(crate) stored: CausalContext,
-    /// The values that the write has replaced although its client did not name them.
+    /// The values that the write replaced although they were not in its client's context.
     pub(crate) overwritten: Vec<Dot>,
-    /// The record afterwards.
+    /// The record after the write.
     pub(crate) record: Arc<Record>,
-    /// Whether the response may show the record. The copy of an incomplete vnode alone is not
-    /// enough.
+    /// Whether the response may include the record. False if its only source is an incomplete
+    /// vnode.
     pub(crate) may_show: bool,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.
     pub(crate) replies: Bytes,
@@ -83,7 +113,7 @@ impl VnodeWrite {
     /// Loads the records of all keys.
     ///
     /// # Errors
-    /// A rejection, if `load` fails, or if the values of several keys are too large together. See
+    /// Fails if `load` fails, or if the values of several keys are too large in total. See
     /// [`BatchSize`].
     pub(in crate::replica) fn load<R: Into<LoadedRecord>>(
         &self,
@@ -107,53 +137,62 @@ impl<W> Replica<W> {
     /// one commit.
     ///
     /// # Errors
-    /// A rejection, or the keys that must be read first. Then nothing is changed.
+    /// Returns a rejection, or the keys that need a quorum read first. Nothing is changed.
     pub(crate) fn write(
         &mut self,
         write: &VnodeWrite,
     ) -> Result<(CommitBarrier, Vec<WriteResult>), LocalWriteError> {
         self.check_backlog()?;
-        let (records, made) = self.load_and_change(write)?;
+        let (records, key_changes) = self.load_and_compute_changes(write)?;
         let source = MergeSource::Write {
             durable: write.durable,
         };
         // Read everything before the first key is changed, because a read may fail.
-        let mut known = Vec::with_capacity(made.len());
-        for ((key, change), record) in write.keys.iter().zip(&made).zip(records) {
-            let at = KeyRef::new(write.vnode, key.bucket, &key.key);
-            known.push((record, self.already_removed(at, &change.record)?));
+        let mut loaded = Vec::with_capacity(key_changes.len());
+        for ((key, change), record) in write.keys.iter().zip(&key_changes).zip(records) {
+            let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
+            loaded.push((
+                record,
+                self.dots_with_residual_tombstones(key_ref, &change.record)?,
+            ));
         }
         let mut changes = MergeBatch::default();
-        let mut written = Vec::with_capacity(made.len());
-        for ((key, change), (record, removed)) in write.keys.iter().zip(made).zip(known) {
-            let at = KeyRef::new(write.vnode, key.bucket, &key.key);
-            let merged =
-                self.merge_record(at, record, &removed, &change.record, source, &mut changes)?;
-            written.push(self.written(write.vnode, key, change, merged.record));
+        let mut written = Vec::with_capacity(key_changes.len());
+        for ((key, change), (record, removed)) in write.keys.iter().zip(key_changes).zip(loaded) {
+            let key_ref = KeyRef::new(write.vnode, key.bucket, &key.key);
+            let merged = self.merge_record(
+                key_ref,
+                record,
+                &removed,
+                &change.record,
+                source,
+                &mut changes,
+            )?;
+            written.push(self.build_write_result(write.vnode, key, change, merged.record));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
     }
 
     /// Computes the changes of a write. Also returns the records or headers into which they merge.
-    fn load_and_change(
+    fn load_and_compute_changes(
         &mut self,
         write: &VnodeWrite,
     ) -> Result<(Vec<LoadedRecord>, Vec<Change>), LocalWriteError> {
         self.load_vnode(write.vnode)?;
-        if let Some(mut header) = self.header_to_write(write).map(LoadedRecord::from)
-            && let Some(change) = self.change_of_header(write, &mut header)
+        if let Some(mut header) = self.header_for_write(write).map(LoadedRecord::from)
+            && let Some(change) = self.compute_change_from_header(write, &mut header)
         {
             return Ok((vec![header], vec![change]));
         }
         let mut records =
             write.load(|key| self.take_record(KeyRef::new(write.vnode, key.bucket, &key.key)))?;
-        let made = self.changes(write, &mut records, Role::Replica);
-        if made.is_err() {
+        let key_changes = self.compute_changes(write, &mut records, Role::Replica);
+        if key_changes.is_err() {
             for (key, unchanged) in write.keys.iter().zip(records.drain(..)) {
                 self.record_cache
                     .insert(KeyRef::new(write.vnode, key.bucket, &key.key), unchanged);
             }
         }
-        Ok((records, made?))
+        Ok((records, key_changes?))
     }
 }

@@ -1,11 +1,11 @@
-//! Plain overwrites: writes that replace everything in a record by one whole value (decision 51).
+//! Plain overwrites: writes that replace a record's whole contents with one value (decision 51).
 //!
 //! - Such a write carries all tombstones of its key. Its record is then *self-contained*, and needs
 //!   no garbage collection (rule R14).
 //! - It reads only the *header* of the old record, from the Merkle leaf.
 //!
-//! *Invariant:* a header has a truncated value. So only a change that replaces this value is merged
-//! into it, and no header is stored as a record or sent.
+//! *Invariant:* a header's value is truncated, so only a change that replaces this value is merged
+//! into it, and a header is never sent or stored as a record.
 
 use quorate_causal::{DotView as _, Record};
 use quorate_crdt::sole_value;
@@ -15,30 +15,36 @@ use quorate_storage::PrefetchSkipRule;
 use crate::replica::Replica;
 use crate::replica::rows::KeyRef;
 use crate::replica::rows::leaves::{self, Leaf};
-use crate::replica::write::VnodeWrite;
-use crate::replica::write::change::KeyMutation;
+use crate::replica::write::{KeyMutation, VnodeWrite};
 
-/// An overwrite may exceed the usual limit of tombstones if its value is this many times larger.
+/// An overwrite may exceed the usual tombstone size limit if its value is this many times larger
+/// than the tombstones.
 const VALUE_RATIO_MIN: usize = 16;
 
-/// The limit of tombstones beside a large value, in bytes. Leaves and session tokens contain them.
+/// The tombstone size limit for a large value, in bytes. Leaves and session tokens contain the
+/// tombstones too.
 const BESIDE_LARGE_VALUE_BYTES_MAX: usize = 1024;
 
 impl<W> Replica<W> {
-    /// The self-contained record that results from a change of `own`. `None` unless the change is a
-    /// plain overwrite, and the tombstones are small.
-    pub(super) fn self_contained(
+    /// The self-contained record that results from a change of `local`. `None` unless the change is
+    /// a plain overwrite, and the tombstones are small.
+    pub(super) fn self_contained_overwrite(
         &self,
         plan: &KeyMutation,
-        own: &Record,
+        local: &Record,
         change: &Record,
     ) -> Option<Record> {
-        let value = sole_value(change).filter(|_| change.replaces(own))?;
-        // Other replicas may have a value of the read already, without these tombstones.
-        if (plan.read.as_ref()).is_some_and(|read| read.find(value.range.dot).is_some()) {
+        let value = sole_value(change)?;
+        if !change.replaces(local) {
             return None;
         }
-        let mut tombstones = own.tombstones().clone();
+        // Other replicas may already have a value from the pre-read, without these tombstones.
+        if let Some(read) = &plan.read
+            && read.find(value.range.dot).is_some()
+        {
+            return None;
+        }
+        let mut tombstones = local.tombstones().clone();
         tombstones.join(change.tombstones());
         let bytes_max = (value.payload.len() / VALUE_RATIO_MIN)
             .min(BESIDE_LARGE_VALUE_BYTES_MAX)
@@ -50,36 +56,39 @@ impl<W> Replica<W> {
 
     /// The header from which a client's write may compute its change. `None` if the write needs the
     /// record. The vnode must be loaded.
-    pub(super) fn header_to_write(&self, write: &VnodeWrite) -> Option<Record> {
+    pub(super) fn header_for_write(&self, write: &VnodeWrite) -> Option<Record> {
         let [plan] = &write.keys[..] else {
             return None;
         };
         if !plan.tries_header || plan.read.is_some() {
             return None;
         }
-        let at = KeyRef::new(write.vnode, plan.bucket, &plan.key);
-        leaves::header(self.storage(), Leaf::of(at))
+        let key_ref = KeyRef::new(write.vnode, plan.bucket, &plan.key);
+        leaves::header(self.storage(), Leaf::of(key_ref))
     }
 
     /// The header into which another replica's write may be merged. `incoming` is one of its
     /// changes. `None` if the merge needs the record.
-    pub(super) fn header_to_merge(
+    pub(super) fn header_for_merge(
         &self,
         merge: &MergeRequest,
         incoming: &Record,
     ) -> Option<Record> {
-        let at = self.overwritten_key(merge, incoming)?;
-        leaves::header(self.storage(), Leaf::of(at)).filter(|header| incoming.replaces(header))
+        let key_ref = self.overwritten_key(merge, incoming)?;
+        leaves::header(self.storage(), Leaf::of(key_ref)).filter(|header| incoming.replaces(header))
     }
 
     /// The leaf to prefetch for a merge, if its header is probably enough.
-    pub(crate) fn shortcut_to_merge(&self, merge: &MergeRequest) -> Option<PrefetchSkipRule> {
+    pub(crate) fn merge_prefetch_skip_rule(
+        &self,
+        merge: &MergeRequest,
+    ) -> Option<PrefetchSkipRule> {
         let incoming = Record::decode(&merge.changes.first()?.record).ok()?;
         self.overwritten_key(merge, &incoming).map(leaves::shortcut)
     }
 
-    /// The only key of a merge, if `incoming` is an overwrite with a large value, and this vnode
-    /// will accept all of it. A vnode keeps its old value if it rejects the new one.
+    /// Returns the merge's only key, if `incoming` is an overwrite with a large value that this
+    /// vnode will accept in full. A vnode that rejects the new value keeps its old one.
     fn overwritten_key<'a>(
         &self,
         merge: &'a MergeRequest,
@@ -88,8 +97,9 @@ impl<W> Replica<W> {
         let ([change], None) = (&merge.changes[..], merge.hint_for) else {
             return None;
         };
-        let (value, seen) = (sole_value(incoming)?, self.dots(merge.vnode)?.seen());
-        let mut dots = incoming.live().iter().map(|one| one.range.dot);
+        let value = sole_value(incoming)?;
+        let seen = self.dots(merge.vnode)?.seen();
+        let mut dots = incoming.live().iter().map(|sibling| sibling.range.dot);
         let is_accepted = value.payload.len() >= self.thresholds.header_value_bytes_min
             && !incoming.tombstones().is_empty()
             && self.peer_seen(merge.vnode).is_none()

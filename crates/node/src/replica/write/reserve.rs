@@ -1,24 +1,25 @@
 //! The disk reserve: what a replica still stores while its disk is nearly full.
 //!
-//! It stores no values of clients, because a write that fails on a full disk stops the storage
-//! engine. Then not even deletes could free space. But the layout change that relieves the disk
-//! must be possible. So these writes may use the reserve:
+//! A replica then rejects client values, because a write that fails on a full disk stops the
+//! storage engine, after which not even deletes could free space. The layout change that relieves
+//! the disk must remain possible, so these writes may use the reserve:
 //!
-//! - Writes to the cluster's own bucket, which has the staged changes. They are few and small.
-//! - During a layout change: anti-entropy for the vnodes that stay on this node (rules R4 and R12),
-//!   and repairs of records, because exchanges wait for them. They stop at [`reserve_floor`].
+//! - Writes to the cluster's internal bucket, which holds the staged changes. They are few and
+//!   small.
+//! - During a layout change: anti-entropy for the vnodes that remain on this node (rules R4 and
+//!   R12), and record repairs, because exchanges wait for them. They stop at [`reserve_floor`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_causal::{Record, Sibling};
+use quorate_causal::Record;
 use quorate_protocol::{BucketId, KeyRecord, MergeRequest, Rejection, VnodeId, reserve_floor};
 
 use crate::host_stats::LowDiskSpace;
 use crate::replica::Replica;
-use crate::replica::merkle::hashes::is_own_bucket;
+use crate::replica::merkle::hashes::is_internal_bucket;
 use crate::replica::rows::{KeyRef, decode};
-use crate::replica::write::merge::{MergeBatch, MergeSource};
+use crate::replica::write::merge::{MergeBatch, MergeSource, needs_space};
 
 /// An estimate of the other rows that are written with a record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -26,26 +27,21 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 /// Whether the disk is nearly full, and what may use its reserve.
 #[derive(Debug, Default)]
 pub(crate) struct DiskReserve {
-    /// Set if the disk is nearly full. Between two reports of the driver, the replica subtracts its
-    /// use of the reserve from the free bytes.
+    /// Set if the disk is nearly full. Between reports from the driver, the replica subtracts its
+    /// own use of the reserve from the free bytes.
     full: Option<LowDiskSpace>,
-    /// During a layout change: the vnodes that stay on this node.
+    /// During a layout change, the vnodes that remain on this node.
     staying: Option<BTreeSet<VnodeId>>,
 }
 
-/// Whether a full disk rejects a new sibling. It accepts expiry times and removals, like deletes.
-pub(super) fn needs_space(new: &Sibling) -> bool {
-    !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
-}
-
 impl<W> Replica<W> {
-    /// Sets whether the disk is too full from now on.
+    /// Records the latest free space report. `Some` means that the disk is nearly full.
     pub(crate) fn set_full(&mut self, full: Option<LowDiskSpace>) {
         self.reserve.full = full;
     }
 
-    /// Sets the vnodes that stay on this node. `None` if no layout change is in progress.
-    pub(crate) fn set_staying(&mut self, vnodes: Option<BTreeSet<VnodeId>>) {
+    /// Sets the vnodes that remain on this node. `None` if no layout change is in progress.
+    pub(crate) fn set_retained_vnodes(&mut self, vnodes: Option<BTreeSet<VnodeId>>) {
         self.reserve.staying = vnodes;
     }
 
@@ -65,14 +61,14 @@ impl<W> Replica<W> {
 
     /// Like [`Replica::check_space`], for values of this bucket.
     pub(crate) fn check_space_in(&self, bucket: BucketId) -> Result<(), Rejection> {
-        if is_own_bucket(bucket) {
+        if is_internal_bucket(bucket) {
             self.check_backlog()
         } else {
             self.check_space()
         }
     }
 
-    /// Rejects a merge if there is no room for one of its changes, which are `incoming`.
+    /// Rejects a merge if there is no room for one of its decoded `incoming` changes.
     pub(super) fn check_space_for_all(
         &mut self,
         merge: &MergeRequest,
@@ -82,16 +78,16 @@ impl<W> Replica<W> {
             let Err(rejection) = self.check_space_in(change.bucket) else {
                 continue;
             };
-            let own = self.load_cached(merge.vnode, change.bucket, &change.key)?;
+            let local = self.load_cached(merge.vnode, change.bucket, &change.key)?;
             let mut values = incoming.live().iter();
-            if values.any(|value| own.find(value.range.dot).is_none() && needs_space(value)) {
+            if values.any(|value| local.find(value.range.dot).is_none() && needs_space(value)) {
                 return Err(rejection);
             }
         }
         Ok(())
     }
 
-    /// Rejects if a merge may not store this record, which has a new value.
+    /// Checks that there is room for a merged record that has gained a value.
     pub(super) fn reserve_space(
         &mut self,
         KeyRef { vnode, bucket, key }: KeyRef<'_>,
@@ -100,7 +96,7 @@ impl<W> Replica<W> {
     ) -> Result<(), Rejection> {
         let staying = self.reserve.staying.as_ref();
         if matches!(source, MergeSource::Write { .. })
-            || staying.is_none_or(|all| !all.contains(&vnode))
+            || staying.is_none_or(|vnodes| !vnodes.contains(&vnode))
         {
             return self.check_space_in(bucket);
         }
@@ -122,7 +118,7 @@ impl<W> Replica<W> {
             && full.free > reserve_floor(full.needed)
         {
             let values: usize = record.live().iter().map(|value| value.payload.len()).sum();
-            // The record is in the log and in a table for a while.
+            // For a while, the record is in both the write-ahead log and an SST file.
             let bytes = 2 * (key.len() + values + RECORD_OVERHEAD_BYTES);
             full.free = full.free.saturating_sub(bytes as u64);
             return Ok(());
@@ -136,9 +132,11 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         theirs: &KeyRecord,
     ) -> Result<Record, Rejection> {
-        let at = KeyRef::new(vnode, theirs.bucket, &theirs.key);
-        let (incoming, mut nothing) = (decode(&theirs.record)?, MergeBatch::default());
-        let merged = self.load_and_merge(at, &incoming, MergeSource::DryRun, &mut nothing)?;
+        let key_ref = KeyRef::new(vnode, theirs.bucket, &theirs.key);
+        let incoming = decode(&theirs.record)?;
+        let mut unused_batch = MergeBatch::default();
+        let merged =
+            self.load_and_merge(key_ref, &incoming, MergeSource::DryRun, &mut unused_batch)?;
         Ok(Arc::unwrap_or_clone(merged.record))
     }
 }

@@ -1,4 +1,4 @@
-//! Stores a record, and lets the state in memory follow it.
+//! Stores a record, and updates the in-memory state that is derived from it.
 
 use quorate_causal::{Record, RecordDiff};
 use quorate_protocol::{BucketId, Rejection, VnodeId};
@@ -21,12 +21,12 @@ impl<W> Replica<W> {
         record: &Record,
         batch: &mut Batch,
     ) {
-        let at = KeyRef::new(id, bucket, key);
+        let key_ref = KeyRef::new(id, bucket, key);
         if !self.record_cache.is_empty() {
-            self.record_cache.take(&at.row());
+            self.record_cache.take(&key_ref.row());
         }
         let _ = self.update_record(
-            at,
+            key_ref,
             RecordUpdate {
                 before,
                 record,
@@ -36,11 +36,11 @@ impl<W> Replica<W> {
         );
     }
 
-    /// Like [`Replica::put_record`], after a merge has made `diff` to a large record. Returns its
-    /// new state, unless it has become small.
+    /// Like [`Replica::put_record`], after a merge has applied `diff` to a large record. Returns
+    /// its new state, or `None` if it is no longer large.
     pub(super) fn put_incremental(
         &mut self,
-        at: KeyRef<'_>,
+        key_ref: KeyRef<'_>,
         mut large: Box<LargeRecordState>,
         record: &mut Record,
         diff: &RecordDiff,
@@ -51,8 +51,9 @@ impl<W> Replica<W> {
             record,
             incremental: Some((&large.head, diff)),
         };
-        let stored = self.update_record(at, update, batch);
-        (large.head, large.info) = (stored.head?, stored.shape);
+        let stored = self.update_record(key_ref, update, batch);
+        large.head = stored.head?;
+        large.info = stored.shape;
         large.merged_ms = self.wall_clock.now_ms;
         large.update(record, diff);
         Some(large)
@@ -60,32 +61,35 @@ impl<W> Replica<W> {
 
     fn update_record<'a>(
         &mut self,
-        at: KeyRef<'a>,
+        key_ref: KeyRef<'a>,
         update: RecordUpdate<'_>,
         batch: &mut Batch,
     ) -> PutResult<'a> {
-        let (id, bucket, key, before) = (at.vnode, at.bucket, at.key, update.before);
-        let stored = records::put(self.storage(), at, update, self.thresholds, batch);
+        let id = key_ref.vnode;
+        let bucket = key_ref.bucket;
+        let key = key_ref.key;
+        let before = update.before;
+        let stored = records::put(self.storage(), key_ref, update, self.thresholds, batch);
         let after = &stored.shape;
         self.large_counters
             .update(id, bucket, key, after.totals_bytes());
-        self.sweep.noticed(&stored.new_expiries);
-        let more = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
-        if more != 0 {
-            *self.non_expiring.entry(bucket).or_default() += more;
+        self.sweep.rewind_for_expiries(&stored.new_expiries);
+        let growth = i64::from(after.is_non_expiring()) - i64::from(before.is_non_expiring());
+        if growth != 0 {
+            *self.non_expiring.entry(bucket).or_default() += growth;
         }
         if after.digest().is_some() && !self.empty_ranges.is_empty() {
-            self.empty_ranges.remove(&at.row());
+            self.empty_ranges.remove(&key_ref.row());
         }
         // A tombstone changes what reads return, even if its value has never been here.
         if stored.leaf.is_some() || (after.needs_purge() && !before.needs_purge()) {
-            self.notifications.note(bucket, key);
+            self.notifications.notify_changed(bucket, key);
         }
         if let Some(leaf) = stored.leaf {
-            self.follow_leaf(leaf, before.digest(), after.digest());
-            self.note_for_scrub(at, before.digest(), after.digest());
+            self.apply_leaf_change(leaf, before.digest(), after.digest());
+            self.update_scrub_hashes(key_ref, before.digest(), after.digest());
             if let Some(dots) = self.dots_mut(id) {
-                dots.note_change();
+                dots.increment_change_count();
             }
         }
         if stored.is_indexed {
@@ -94,14 +98,12 @@ impl<W> Replica<W> {
         stored
     }
 
-    /// Like [`Replica::put_record`], for a record whose entries in the Merkle tree and the
-    /// tombstone index may be lost or wrong. This writes both again. `known` is the readable part
-    /// of the previous record. The sweep deletes the index rows of unreadable values when the
-    /// expiry times have passed.
+    /// Like [`Replica::put_record`], but also rewrites the Merkle leaf and the tombstone index row,
+    /// which may be lost or wrong. `known` is the readable part of the previous record. The expiry
+    /// index rows of unreadable values are left for the sweep to delete when they expire.
     ///
     /// # Errors
-    /// A rejection, if the entry in the tree cannot be read at the moment. Then nothing has
-    /// changed.
+    /// Fails without changing anything if the leaf is temporarily unreadable.
     pub(in crate::replica) fn rewrite_record(
         &mut self,
         id: VnodeId,
@@ -112,7 +114,7 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) -> Result<(), Rejection> {
         let stored = self.leaf_of(id, bucket, key)?;
-        let before = RecordIndexInfo::of_damaged(known, record);
+        let before = RecordIndexInfo::for_damaged_record(known, record);
         self.put_record(id, bucket, key, &before, record, batch);
         self.put_leaf(
             id,

@@ -1,7 +1,8 @@
-//! Sends the requests of clients, and finds their responses.
+//! Sends client requests and looks up their responses.
 //!
-//! The `submit` methods only give a request to its node, and return a [`Caller`]. The test then
-//! decides what happens. All other methods also let the cluster settle, and need a response.
+//! The `submit` methods only pass a request to its node and return a [`Caller`], so the test
+//! controls what happens next. The other methods also let the cluster settle, and expect a
+//! response.
 
 use bytes::Bytes;
 use quorate_node::{Caller, Input};
@@ -13,9 +14,9 @@ use quorate_protocol::{
 use super::*;
 
 impl Cluster {
-    // ---- Requests whose messages stay on the wire ----
+    // ---- Submitting requests without delivering messages ----
 
-    /// A client sends a request with the default timeout.
+    /// Submits a client request with the default timeout.
     pub(crate) fn submit(&mut self, at: usize, request: Request) -> Caller {
         self.submit_within(at, 0, request)
     }
@@ -28,26 +29,26 @@ impl Cluster {
         self.submit_as(at, header, request)
     }
 
-    /// A client sends a request with this header.
+    /// Submits a client request with the given header.
     pub(crate) fn submit_as(&mut self, at: usize, header: Header, request: Request) -> Caller {
-        let caller = Caller(self.asked.len() as u64 + 1);
+        let caller = Caller(self.requests.len() as u64 + 1);
         let line = self.request(&request);
         self.note(format!("client {} -> n{at}: {line}", caller.0));
-        self.asked.insert(caller, (at, request.clone()));
+        self.requests.insert(caller, (at, request.clone()));
         self.input(at, Input::Request(caller, header, request));
         caller
     }
 
-    /// A client sends a request that the node must reject before any message has arrived.
+    /// Submits a request that the node must reject before it receives any message.
     #[track_caller]
     pub(crate) fn rejected_immediately(&mut self, at: usize, request: Request) -> Rejection {
         let caller = self.submit(at, request);
         self.rejection(caller)
     }
 
-    // ---- Requests with their responses ----
+    // ---- Running requests to completion ----
 
-    /// A client sends a request, which must complete while no time passes.
+    /// Runs a request, which must complete without advancing time.
     #[track_caller]
     pub(crate) fn call(&mut self, at: usize, request: Request) -> Response {
         self.call_as(at, Header::default(), request)
@@ -67,7 +68,7 @@ impl Cluster {
         self.wait_for(caller)
     }
 
-    /// Lets the cluster settle and time pass until a client has its response.
+    /// Settles the cluster and advances time until the client receives its response.
     #[track_caller]
     pub(crate) fn wait_for(&mut self, caller: Caller) -> Response {
         for _ in 0..2_000 {
@@ -80,7 +81,7 @@ impl Cluster {
         panic!("client {} is told nothing", caller.0);
     }
 
-    /// A write of one key, which must succeed.
+    /// Runs a single-key write, which must succeed.
     #[track_caller]
     pub(crate) fn store(&mut self, at: usize, request: Request) -> Response {
         let response = self.call(at, request);
@@ -88,42 +89,45 @@ impl Cluster {
         response
     }
 
-    /// A write that is no put. It must succeed.
+    /// Runs a write other than a put, which must succeed.
     #[track_caller]
     pub(crate) fn change(&mut self, at: usize, request: Request) {
         assert_eq!(self.call(at, request).split_token().0, changed());
     }
 
-    /// A request that must be rejected.
+    /// Runs a request that must be rejected, and returns the rejection.
     #[track_caller]
     pub(crate) fn rejected(&mut self, at: usize, request: Request) -> Rejection {
         self.call(at, request).rejection()
     }
 
-    /// The values that a request returns, as text.
+    /// Runs a request and returns the values in its response, as text.
     #[track_caller]
     pub(crate) fn read(&mut self, at: usize, request: Request) -> Vec<String> {
         self.call(at, request).values()
     }
 
-    /// The values that n0 reads from all three replicas, in ascending order.
+    /// Reads a key through n0 with R = 3, and returns its values in ascending order.
     #[track_caller]
     pub(crate) fn read_all(&mut self, key: &str) -> Vec<String> {
         sorted(self.read(0, get(key).with(r(3))))
     }
 
-    /// One page of a listing.
+    /// Fetches one page of a listing.
     #[track_caller]
     pub(crate) fn page(&mut self, at: usize, list: ListRequest) -> Listing {
         self.call_and_wait(at, Request::List(list)).listing()
     }
 
-    /// An action on the bucket, which must succeed within 50 ms.
+    /// Runs an action on [`BUCKET`], which must succeed within 50 ms.
     #[track_caller]
     pub(crate) fn manage(&mut self, at: usize, action: BucketAction) -> BucketDescription {
-        let asked = self.now;
+        let started = self.now;
         let response = self.call_and_wait(at, bucket(BUCKET, action));
-        assert!(self.now.0 <= asked.0 + 50_000, "it has waited for a timer");
+        assert!(
+            self.now.0 <= started.0 + 50_000,
+            "it has waited for a timer"
+        );
         response.bucket()
     }
 
@@ -139,7 +143,7 @@ impl Cluster {
         assert_eq!(created.kind, kind.name());
     }
 
-    /// A request for a new layout, which must be chosen.
+    /// Applies a new layout, which must be chosen.
     #[track_caller]
     pub(crate) fn apply(&mut self, at: usize, request: Request) {
         let Request::Apply(apply) = &request else {
@@ -149,21 +153,24 @@ impl Cluster {
         assert_eq!(self.call(at, request), applied);
     }
 
-    /// Sends one request to each node, before any message arrives. Returns how many succeed. All
-    /// others must be rejected because of their condition.
-    pub(crate) fn winners(&mut self, request: impl Fn(usize) -> Request) -> usize {
-        let nodes = 0..self.nodes.len();
-        let asked: Vec<Caller> = nodes.map(|at| self.submit(at, request(at))).collect();
+    /// Submits one request to each node concurrently, and returns how many succeed. The others must
+    /// be rejected with a failed condition.
+    pub(crate) fn count_successes(&mut self, request: impl Fn(usize) -> Request) -> usize {
+        let callers: Vec<Caller> = (0..self.nodes.len())
+            .map(|at| self.submit(at, request(at)))
+            .collect();
         self.settle();
-        let won = asked.iter().filter(|caller| match self.response(**caller) {
-            Response::Rejected(Rejection::ConditionFailed(_)) => false,
-            Response::Keys(_) | Response::FencedKeys { .. } => true,
-            other => panic!("{other:?}"),
-        });
-        won.count()
+        callers
+            .iter()
+            .filter(|caller| match self.response(**caller) {
+                Response::Rejected(Rejection::ConditionFailed(_)) => false,
+                Response::Keys(_) | Response::FencedKeys { .. } => true,
+                other => panic!("{other:?}"),
+            })
+            .count()
     }
 
-    // ---- The responses to earlier requests ----
+    // ---- Responses to submitted requests ----
 
     /// The response that a client has received, if any.
     pub(crate) fn response_to(&self, caller: Caller) -> Option<&Response> {
@@ -171,7 +178,7 @@ impl Cluster {
         found.map(|(_, _, response)| response)
     }
 
-    /// The response that a client must have received.
+    /// Returns the client's response. Panics if it has not received one.
     #[track_caller]
     pub(crate) fn response(&self, caller: Caller) -> &Response {
         self.response_to(caller).expect("the client has a response")
@@ -182,9 +189,9 @@ impl Cluster {
         self.response_to(caller).is_some_and(Response::is_written)
     }
 
-    /// The values that a client was shown, as text.
+    /// Returns the values in the client's response, as text.
     #[track_caller]
-    pub(crate) fn shown(&self, caller: Caller) -> Vec<String> {
+    pub(crate) fn returned_values(&self, caller: Caller) -> Vec<String> {
         self.response(caller).values()
     }
 
@@ -208,7 +215,7 @@ impl Session {
         self.0.iter().map(Bytes::len).sum()
     }
 
-    /// The session of a client that has made the requests of both at the same time.
+    /// Merges two sessions, as if one client had issued the requests of both concurrently.
     pub(crate) fn joined_with(mut self, other: Session) -> Session {
         self.0.extend(other.0);
         self

@@ -1,4 +1,4 @@
-//! The state of a cluster, and the one function through which its nodes get their inputs.
+//! The cluster state, and the single function that passes inputs to its nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::log::IdAliases;
 /// A failing test prints this many lines from the end of its log.
 const LINES_SHOWN: usize = 1_000;
 
-/// A message that was sent and has not arrived.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Envelope {
     pub(crate) from: usize,
@@ -32,15 +32,15 @@ pub(crate) struct Cluster {
     pub(crate) wire: Vec<Envelope>,
     /// The responses to the clients, with the nodes that sent them.
     pub(crate) responses: Vec<(usize, Caller, Response)>,
-    /// The clients that have a response. None of them may get a second one.
+    /// The clients that have received a response, used to detect duplicate responses.
     pub(super) responded: BTreeSet<Caller>,
     /// The request of each client, and the node that received it.
-    pub(crate) asked: BTreeMap<Caller, (usize, Request)>,
+    pub(crate) requests: BTreeMap<Caller, (usize, Request)>,
     /// The log of all events.
     pub(crate) log: String,
     /// Whether the nodes synchronise their bucket tables.
     pub(crate) compares_tables: bool,
-    /// What the nodes reported about requests, if they were configured to.
+    /// Per-request reports, which nodes emit only if configured to.
     pub(crate) own_replica: Vec<(usize, LocalReplicaEvent)>,
     pub(crate) slow: Vec<(usize, SlowRequest)>,
     pub(crate) defaults: BucketDefaults,
@@ -49,16 +49,15 @@ pub(crate) struct Cluster {
     pub(super) starts: Vec<u8>,
     /// Which disks have failed and reported that.
     pub(super) failed: Vec<bool>,
-    /// The maximum number of bytes of stored values that a node has read while it handled one
-    /// input.
+    /// The most bytes of stored values that any node has read while handling a single input.
     pub(crate) read_bytes_max: u64,
-    /// The same for the bytes that it has committed.
+    /// The most bytes that any node has committed while handling a single input.
     pub(crate) committed_bytes_max: u64,
-    /// The same for its reads of cold rows, if its disk is slow.
+    /// The most cold rows that any node has read from a slow disk while handling a single input.
     pub(crate) cold_reads_max: u64,
     /// The nodes whose disks prefetch no rows while the cluster settles.
     pub(crate) hanging: BTreeSet<usize>,
-    /// The levels that each node knows, from its next start on.
+    /// The feature levels that each node supports. Changes take effect at its next start.
     pub(crate) feature_levels: Vec<FeatureLevels>,
     /// Nodes that are disconnected from all others. Messages from and to them are lost.
     pub(crate) disconnected: BTreeSet<usize>,
@@ -88,7 +87,8 @@ impl Cluster {
                 Output::Send(to, message) => {
                     let line = self.message(at, &message);
                     self.note(format!("    n{at} -> n{}: {line}", to.0));
-                    let (from, to) = (at, to.0 as usize);
+                    let from = at;
+                    let to = to.0 as usize;
                     if !self.disconnected.contains(&from) && !self.disconnected.contains(&to) {
                         self.wire.push(Envelope { from, to, message });
                     }
@@ -106,13 +106,14 @@ impl Cluster {
                 Output::Event(event) => self.note(format!("    n{at} counts {event:?}")),
                 Output::LocalReplica(step) => self.own_replica.push((at, step)),
                 Output::SlowRequest(slow) => self.slow.push((at, *slow)),
-                // No test asks for these.
+                // No test enables these outputs.
                 Output::Overwrite(_) | Output::Changed(..) | Output::LimitReached(..) => {}
             }
         }
     }
 
-    /// A real node knows the levels of another one from the handshake.
+    /// Checks a message against the recipient's feature levels, which a real node learns from the
+    /// handshake.
     fn may_send(&self, from: usize, to: NodeId, message: &Message) -> bool {
         let levels = self
             .feature_levels
@@ -121,10 +122,10 @@ impl Cluster {
         self.nodes[from].may_send(message, max_feature_level(levels))
     }
 
-    /// Runs `what` without logging.
-    pub(crate) fn quietly<T>(&mut self, what: impl FnOnce(&mut Self) -> T) -> T {
+    /// Runs `action` without logging.
+    pub(crate) fn quietly<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
         let log = std::mem::take(&mut self.log);
-        let result = what(self);
+        let result = action(self);
         self.log = log;
         result
     }
@@ -134,19 +135,20 @@ impl Cluster {
         self.log.push('\n');
     }
 
-    /// How often a node has counted an event.
-    pub(crate) fn counted(&self, at: usize, event: &str) -> usize {
+    /// Returns how many times a node has emitted an event.
+    pub(crate) fn event_count(&self, at: usize, event: &str) -> usize {
         let line = format!("    n{at} counts {event}");
         self.log.lines().filter(|l| **l == line).count()
     }
 
-    /// How often all nodes together have counted an event.
+    /// Returns how many times an event was emitted across all nodes.
     pub(crate) fn total(&self, event: &str) -> usize {
-        let nodes = 0..self.nodes.len();
-        nodes.map(|at| self.counted(at, event)).sum()
+        (0..self.nodes.len())
+            .map(|at| self.event_count(at, event))
+            .sum()
     }
 
-    /// The driver of a node reports the state of its machine.
+    /// Reports host statistics to a node, as its driver would.
     pub(crate) fn report(&mut self, at: usize, host_stats: HostStats) {
         self.input(at, Input::HostStats(Box::new(host_stats)));
     }

@@ -20,15 +20,15 @@ pub(crate) fn linearizable(kind: BucketKind) -> PropertyChanges {
 impl Envelope {
     pub(crate) fn as_consensus(&self) -> Option<&ConsensusRequest> {
         match &self.message {
-            Message::Replica(_, _, ReplicaRequest::Consensus(asked)) => Some(asked),
+            Message::Replica(_, _, ReplicaRequest::Consensus(request)) => Some(request),
             _ => None,
         }
     }
 }
 
 pub(crate) fn is_accept(e: &Envelope) -> bool {
-    let asked = e.as_consensus();
-    asked.is_some_and(|asked| matches!(asked.phase, Phase::Accept { .. }))
+    e.as_consensus()
+        .is_some_and(|request| matches!(request.phase, Phase::Accept { .. }))
 }
 
 pub(crate) fn is_vote(e: &Envelope) -> bool {
@@ -36,7 +36,7 @@ pub(crate) fn is_vote(e: &Envelope) -> bool {
 }
 
 impl Cluster {
-    /// The nodes know the time, and have created the bucket with these properties.
+    /// Sets the clocks, and creates the bucket with these properties.
     pub(crate) fn with_bucket(mut self, properties: PropertyChanges) -> Self {
         self.quietly(|c| {
             c.advance_clocks(MS);
@@ -44,10 +44,10 @@ impl Cluster {
             let create = bucket(BUCKET, BucketAction::Create(properties));
             c.call_and_wait(0, create).bucket();
         });
-        self.rested()
+        self.warmed_up()
     }
 
-    /// A client sends a request. The cluster settles, but the next `Accept` stays on the wire.
+    /// Submits a request and settles the cluster, but leaves the next `Accept` in flight.
     #[track_caller]
     pub(crate) fn propose(&mut self, at: usize, request: Request) -> Caller {
         let caller = self.submit(at, request);
@@ -56,7 +56,8 @@ impl Cluster {
         caller
     }
 
-    /// Delivers each `Accept` on the wire, and the votes. The next `Accept` stays on the wire.
+    /// Delivers each in-flight `Accept` and the resulting votes. Leaves the next `Accept` in
+    /// flight.
     pub(crate) fn finish_round(&mut self) {
         for accept in self.hold(is_accept) {
             self.arrive(accept);
@@ -64,24 +65,24 @@ impl Cluster {
         self.settle_without(is_accept);
     }
 
-    /// Takes the `Accept` for one acceptor off the wire, and loses those for the others.
+    /// Takes the `Accept` for one acceptor off the wire, and drops those for the others.
     #[track_caller]
     pub(crate) fn take_accept(&mut self, to: usize) -> Envelope {
         let accept = self.hold(is_accept).into_iter().find(|e| e.to == to);
         accept.expect("an accept is on its way")
     }
 
-    /// Delivers the request of a proposer, syncs the acceptor, and takes its reply off the wire.
+    /// Delivers a proposer's request, syncs the acceptor, and takes its reply off the wire.
     #[track_caller]
     pub(crate) fn reply_to_proposer(&mut self, request: Envelope) -> ReplicaReply {
-        let Message::Replica(asked, ..) = request.message else {
+        let Message::Replica(request_id, ..) = request.message else {
             panic!("{request:?} is no request");
         };
         let acceptor = request.to;
         self.arrive(request);
         self.sync(acceptor);
         let mut replies = self.hold(|e| {
-            e.from == acceptor && matches!(e.message, Message::Reply(id, _) if id == asked)
+            e.from == acceptor && matches!(e.message, Message::Reply(id, _) if id == request_id)
         });
         match replies.pop().map(|e| e.message) {
             Some(Message::Reply(_, reply)) => reply,
@@ -89,7 +90,7 @@ impl Cluster {
         }
     }
 
-    /// All messages from and to a node are lost. Only the other nodes notice that.
+    /// Drops all messages to and from a node. Only its peers detect the failure.
     pub(crate) fn isolate(&mut self, node: usize) {
         self.disconnected.insert(node);
         self.wire.retain(|e| !e.involves(node));
@@ -98,7 +99,7 @@ impl Cluster {
         }
     }
 
-    /// Ends [`Cluster::isolate`]. The node itself notices nothing.
+    /// Reverts [`Cluster::isolate`], without notifying the isolated node.
     pub(crate) fn end_isolation(&mut self, node: usize) {
         self.disconnected.remove(&node);
         for other in (0..self.nodes.len()).filter(|n| *n != node) {
@@ -109,11 +110,11 @@ impl Cluster {
     /// A node's acceptor row for [`KEY`], in a bucket with three replicas in one region.
     pub(crate) fn acceptor(&self, at: usize) -> AcceptorRow {
         let regions = Some(vec!["here".to_owned()]);
-        let mut set = Keyspace::new(3, regions).expect("a sound keyspace");
-        set.is_linearizable = true;
+        let mut keyspace = Keyspace::new(3, regions).expect("a sound keyspace");
+        keyspace.is_linearizable = true;
         let vnode = VnodeId {
             partition: self.vnode(KEY).partition,
-            keyspace: set.id(),
+            keyspace: keyspace.id(),
         };
         let row = self.nodes[at].inspect().acceptor_row(vnode);
         row.unwrap_or_default()
@@ -121,7 +122,9 @@ impl Cluster {
 
     /// The number of entries in the logs of all nodes.
     pub(crate) fn log_entries(&self) -> usize {
-        let nodes = self.nodes.iter();
-        nodes.map(|node| node.inspect().log_entries()).sum()
+        self.nodes
+            .iter()
+            .map(|node| node.inspect().log_entries())
+            .sum()
     }
 }

@@ -1,4 +1,4 @@
-//! What happens to disks: syncs, corruption, lack of space, cold rows, and restarts of their nodes.
+//! Disk control: syncs, corruption, full disks, cold rows and node restarts.
 
 use bytes::Bytes;
 use quorate_node::{Config, DataLossCause, HostStats, Input};
@@ -11,24 +11,24 @@ use super::*;
 impl Cluster {
     // ---- Syncs ----
 
-    /// The disk writes all commits and reports that.
+    /// Writes all pending commits without syncing them, and notifies the node.
     pub(crate) fn write_disk(&mut self, at: usize) {
         let disk = self.disks[at].clone();
         let event = disk.write_up_to(disk.pending().last);
         self.on_disk_event(at, "written", event);
     }
 
-    /// The disk syncs all commits and reports that.
+    /// Syncs all pending commits, and notifies the node.
     pub(crate) fn sync(&mut self, at: usize) {
         let disk = self.disks[at].clone();
         let event = disk.sync_up_to(disk.pending().last);
         self.on_disk_event(at, "synced", event);
     }
 
-    fn on_disk_event(&mut self, at: usize, how: &str, event: CommitEvent) {
+    fn on_disk_event(&mut self, at: usize, action: &str, event: CommitEvent) {
         match event {
             CommitEvent::Durable(durable_up_to) => {
-                self.note(format!("n{at}'s disk: {how}"));
+                self.note(format!("n{at}'s disk: {action}"));
                 self.input(at, Input::Durable(durable_up_to));
             }
             CommitEvent::DiskFailed(reason) => {
@@ -41,9 +41,11 @@ impl Cluster {
 
     /// Syncs the first disk that has unsynced commits. Returns whether there was one.
     pub(crate) fn sync_one(&mut self) -> bool {
-        let behind = |at: &usize| !self.failed[*at] && self.is_unsynced(*at);
-        let next = (0..self.nodes.len()).find(behind);
-        next.inspect(|at| self.sync(*at)).is_some()
+        let next = (0..self.nodes.len()).find(|at| !self.failed[*at] && self.is_unsynced(*at));
+        if let Some(at) = next {
+            self.sync(at);
+        }
+        next.is_some()
     }
 
     /// Whether a disk has commits that it has not synced.
@@ -55,7 +57,7 @@ impl Cluster {
     // ---- Faults ----
 
     /// Sets the free space on a node's disk. The reserve is 100 bytes.
-    pub(crate) fn free_bytes(&mut self, at: usize, free: u64) {
+    pub(crate) fn set_free_bytes(&mut self, at: usize, free: u64) {
         self.note(format!(
             "n{at}'s disk has {free} bytes free, of which 100 are reserved"
         ));
@@ -83,10 +85,13 @@ impl Cluster {
         self.disconnect(at);
         self.disks[at].crash(usize::MAX);
         let rows = self.disks[at].keys(Family::Vnodes);
-        let of_key = self.vnode(KEY).partition.0.to_be_bytes();
-        let rows = rows.iter().filter(|row| row.starts_with(&of_key));
-        let corrupted = rows.filter(|row| self.disks[at].corrupt(Family::Vnodes, row));
-        assert!(corrupted.count() > 0);
+        let prefix = self.vnode(KEY).partition.0.to_be_bytes();
+        let corrupted = rows
+            .iter()
+            .filter(|row| row.starts_with(&prefix))
+            .filter(|row| self.disks[at].corrupt(Family::Vnodes, row))
+            .count();
+        assert!(corrupted > 0);
         self.start(at);
     }
 
@@ -98,20 +103,22 @@ impl Cluster {
         self.nodes[at] = self.open(at);
     }
 
-    /// A node loses power and restarts without connections. `keep` of its unsynced commits survive.
+    /// Simulates a power loss and restarts the node without connections. `keep` of its unsynced
+    /// commits survive.
     pub(crate) fn restart(&mut self, at: usize, keep: usize) {
         self.note(format!("n{at} loses power, and starts again"));
         self.disks[at].crash(keep);
         self.start(at);
     }
 
-    /// Like [`Cluster::restart`]. The node is also told that it may have lost acknowledged commits.
+    /// Like [`Cluster::restart`], but notifies the node that it may have lost acknowledged commits.
     pub(crate) fn restart_unclean(&mut self, at: usize) {
         self.note(format!("n{at} loses power, and starts again after a loss"));
         self.restart_with(at, |config| config.loss = Some(DataLossCause::Unsynced));
     }
 
-    /// A node loses power, and restarts without connections and with a changed configuration.
+    /// Simulates a power loss and restarts the node with a modified configuration and no
+    /// connections.
     pub(crate) fn restart_with(&mut self, at: usize, change: impl FnOnce(&mut Config)) {
         let mut config = self.config(at);
         change(&mut config);
@@ -120,15 +127,15 @@ impl Cluster {
         self.nodes[at] = self.open_as(at, config);
     }
 
-    /// A node starts with an empty directory, as after `enroll` or a disk replacement. It knows the
-    /// time, and has no connections.
+    /// Starts a node with an empty data directory, as after `enroll` or a disk replacement. Its
+    /// clock is set, and it has no connections.
     pub(crate) fn start_empty(&mut self, at: usize) {
         self.roll_back(at, MemoryDisk::new());
         self.disconnected.remove(&at);
         self.set_clock_to(at, self.now_ms());
     }
 
-    /// A node stops as planned, and starts again without connections.
+    /// Shuts a node down cleanly and restarts it without connections.
     pub(crate) fn stop_and_start(&mut self, at: usize) {
         self.note(format!("n{at} stops, and starts again"));
         let storage = self.nodes.remove(at).into_storage();
@@ -137,14 +144,14 @@ impl Cluster {
         self.nodes.insert(at, node);
     }
 
-    /// A node starts on a disk without data, and without connections. It knows the bucket.
+    /// Restarts a node without connections, on a new disk that holds the bucket entry but no data.
     pub(crate) fn replace_disk(&mut self, at: usize) {
         self.note(format!("n{at} starts on an empty disk"));
         self.disks[at] = new_disk();
         self.start(at);
     }
 
-    /// A node loses power, restarts and connects again. All its written commits survive.
+    /// Simulates a power loss, then restarts and reconnects the node. All written commits survive.
     pub(crate) fn reboot(&mut self, at: usize) {
         self.disconnect(at);
         self.restart(at, usize::MAX);
@@ -161,7 +168,7 @@ impl Cluster {
 
     // ---- Accesses ----
 
-    /// What all nodes do with the rows of a key during `work`.
+    /// Returns the accesses of all nodes to a key's rows during `work`.
     pub(crate) fn accesses(
         &mut self,
         key: &str,
@@ -171,9 +178,12 @@ impl Cluster {
             disk.take_accesses();
         }
         work(self);
-        let all = self.disks.iter().flat_map(MemoryDisk::take_accesses);
-        let of_key = all.filter(|(_, (_, row))| row.ends_with(key.as_bytes()));
-        of_key.map(|(access, row)| (access, row.0)).collect()
+        self.disks
+            .iter()
+            .flat_map(MemoryDisk::take_accesses)
+            .filter(|(_, (_, row))| row.ends_with(key.as_bytes()))
+            .map(|(access, row)| (access, row.0))
+            .collect()
     }
 
     // ---- Cold rows ----
@@ -186,15 +196,16 @@ impl Cluster {
         }
     }
 
-    /// Finishes the tickets of all disks that do not hang. Returns whether there were any.
+    /// Completes pending prefetches on all disks that are not hanging. Returns whether there were
+    /// any.
     pub(crate) fn prefetch_all(&mut self) -> bool {
         let mut has_prefetched = false;
         for at in 0..self.disks.len() {
             let tickets = self.disks[at].pending_tickets();
             if !self.hanging.contains(&at) && !tickets.is_empty() {
-                tickets
-                    .into_iter()
-                    .for_each(|ticket| self.prefetch(at, ticket));
+                for ticket in tickets {
+                    self.prefetch(at, ticket);
+                }
                 has_prefetched = true;
             }
         }
@@ -209,13 +220,15 @@ impl Cluster {
 
 #[track_caller]
 fn row_on(disk: &MemoryDisk, family: Family, key: &str) -> Bytes {
-    let mut rows = disk.keys(family).into_iter();
-    let row = rows.find(|row| row.ends_with(key.as_bytes()));
+    let row = disk
+        .keys(family)
+        .into_iter()
+        .find(|row| row.ends_with(key.as_bytes()));
     row.unwrap_or_else(|| panic!("there is no {family:?} of {key}"))
 }
 
-/// Removes a key's record from a disk. With `entry_too`, also removes its entry in the Merkle tree,
-/// so that nothing tells of the loss.
+/// Removes a key's record from a disk. With `entry_too`, also removes its Merkle tree entry, which
+/// leaves no evidence of the loss.
 #[track_caller]
 pub(crate) fn lose_record(disk: &MemoryDisk, key: &str, entry_too: bool) {
     for (family, lose) in [(Family::Records, true), (Family::Trees, entry_too)] {

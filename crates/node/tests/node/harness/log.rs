@@ -1,4 +1,4 @@
-//! The text of events in the log, with short names for random numbers.
+//! Formats events for the test log, with short aliases for random ids.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,9 +12,9 @@ use quorate_protocol::{
 };
 
 use super::records::dots_in;
-use super::{Cluster, foreign};
+use super::{Cluster, foreign_dot};
 
-/// Short names for random numbers, in the order in which they appear.
+/// Short aliases for random ids, assigned in order of appearance.
 #[derive(Default)]
 pub(super) struct IdAliases {
     requests: BTreeMap<RequestId, usize>,
@@ -25,7 +25,7 @@ pub(super) struct IdAliases {
 impl IdAliases {
     pub(super) fn new() -> Self {
         IdAliases {
-            actors: BTreeMap::from([(foreign(1).actor, "x".to_owned())]),
+            actors: BTreeMap::from([(foreign_dot(1).actor, "x".to_owned())]),
             ..IdAliases::default()
         }
     }
@@ -33,9 +33,11 @@ impl IdAliases {
 
 impl Cluster {
     pub(super) fn requested_key(&self, caller: Caller) -> String {
-        let asked = self.asked.get(&caller).map(|(_, request)| request);
-        let target = asked.and_then(|r| r.target().map(|(_, key)| key.to_owned()));
-        target.unwrap_or_default()
+        self.requests
+            .get(&caller)
+            .and_then(|(_, request)| request.target())
+            .map(|(_, key)| key.to_owned())
+            .unwrap_or_default()
     }
 
     pub(super) fn request(&mut self, request: &Request) -> String {
@@ -76,17 +78,18 @@ impl Cluster {
             },
             Action::Delete => format!("delete {key}"),
             Action::Change(change) => {
-                let operations = change.operations.iter();
-                let operations: Vec<_> = operations
+                let operations: Vec<_> = change
+                    .operations
+                    .iter()
                     .map(|bytes| quorate_crdt::Operation::decode(bytes))
                     .collect();
                 format!("change {key} by {operations:?}")
             }
             Action::Lock(operation) => format!("lock {key} {operation:?}"),
-            Action::Expire(lifetime) => format!("expire {key} {lifetime:?}"),
+            Action::Expire(expiry) => format!("expire {key} {expiry:?}"),
         };
         if let Some(sealed) = &write.context {
-            let _ = write!(text, " having seen {}", self.sealed(key, sealed));
+            let _ = write!(text, " having seen {}", self.format_context(key, sealed));
         }
         text + &condition(&write.condition)
     }
@@ -95,14 +98,14 @@ impl Cluster {
         match response {
             KeyResponse::Written { context } if context.is_empty() => "written".to_owned(),
             KeyResponse::Written { context } => {
-                format!("written, context {}", self.sealed(key, context))
+                format!("written, context {}", self.format_context(key, context))
             }
             KeyResponse::Found(KeyContent::Values { siblings, context }) => {
                 let values: Vec<_> = siblings
                     .iter()
                     .map(|s| String::from_utf8_lossy(&s.value.data).into_owned())
                     .collect();
-                let context = self.sealed(key, context);
+                let context = self.format_context(key, context);
                 format!("found {}, context {context}", values.join(" and "))
             }
             KeyResponse::Found(KeyContent::Crdt(crdt)) => {
@@ -148,13 +151,13 @@ impl Cluster {
             Response::Applied(version) => format!("layout {version} is applied"),
             Response::Explained(explained) => match explained.clone().open() {
                 Ok((response, _)) => format!("{}, explained", self.response_text(key, &response)),
-                Err(why) => why,
+                Err(reason) => reason,
             },
             Response::InSession(payload) => match payload.clone().open() {
                 Ok((response, _)) => {
                     format!("{}, within its session", self.response_text(key, &response))
                 }
-                Err(why) => why,
+                Err(reason) => reason,
             },
             Response::Rejected(rejection) => format!("REJECTED: {rejection}"),
             Response::QuorumTimeout(timeout) => format!("QUORUM TIMEOUT: {timeout}"),
@@ -166,13 +169,21 @@ impl Cluster {
             Message::Request(id, header, request) => {
                 let forwarded = if header.forwarded { "forwarded " } else { "" };
                 let line = self.request(request);
-                let left = header.timeout_ms;
-                format!("{} {forwarded}{line} ({left} ms left)", self.id(*id))
+                let remaining_ms = header.timeout_ms;
+                format!(
+                    "{} {forwarded}{line} ({remaining_ms} ms left)",
+                    self.id(*id)
+                )
             }
             Message::Response(id, response) => {
                 // All requests in these logs are about the same key.
-                let key = self.asked.values().last().and_then(|(_, r)| r.target());
-                let key = key.map(|(_, key)| key.to_owned()).unwrap_or_default();
+                let key = self
+                    .requests
+                    .values()
+                    .last()
+                    .and_then(|(_, r)| r.target())
+                    .map(|(_, key)| key.to_owned())
+                    .unwrap_or_default();
                 format!("{} {}", self.id(*id), self.response_text(&key, response))
             }
             Message::Abandon(ids) => {
@@ -209,12 +220,12 @@ impl Cluster {
                 }
             }
             Message::Replica(id, _, ReplicaRequest::Read(read)) => {
-                let what = match (read.hinted, read.digest_only) {
+                let subject = match (read.hinted, read.digest_only) {
                     (true, _) => "hints",
                     (false, true) => "digest",
                     (false, false) => "record",
                 };
-                format!("{} your {what}?", self.id(*id))
+                format!("{} your {subject}?", self.id(*id))
             }
             Message::Replica(id, _, ReplicaRequest::Scan(scan)) => {
                 format!("{} scan up to {} keys", self.id(*id), scan.limit)
@@ -234,14 +245,14 @@ impl Cluster {
             Message::Replica(id, _, ReplicaRequest::Status) => {
                 format!("{} how are you?", self.id(*id))
             }
-            Message::Replica(id, _, ReplicaRequest::Maintenance(asked)) => {
-                format!("{} maintenance {asked:?}", self.id(*id))
+            Message::Replica(id, _, ReplicaRequest::Maintenance(request)) => {
+                format!("{} maintenance {request:?}", self.id(*id))
             }
-            Message::Replica(id, _, ReplicaRequest::Layout(asked)) => {
-                format!("{} {}", self.id(*id), asked.name())
+            Message::Replica(id, _, ReplicaRequest::Layout(request)) => {
+                format!("{} {}", self.id(*id), request.name())
             }
-            Message::Replica(id, _, ReplicaRequest::Consensus(asked)) => {
-                format!("{} {}", self.id(*id), self.phase(from, &asked.phase))
+            Message::Replica(id, _, ReplicaRequest::Consensus(request)) => {
+                format!("{} {}", self.id(*id), self.phase(from, &request.phase))
             }
             Message::Reply(id, reply) => {
                 let line = match reply {
@@ -263,7 +274,7 @@ impl Cluster {
                             Err(error) => format!("bytes that are {error}"),
                         }
                     }
-                    ReplicaReply::Digest(digest) if *digest == Digest::of_nothing().0 => {
+                    ReplicaReply::Digest(digest) if *digest == Digest::empty().0 => {
                         "digest of nothing".to_owned()
                     }
                     ReplicaReply::Digest(digest) => {
@@ -282,7 +293,7 @@ impl Cluster {
                     ReplicaReply::NotForwarded(nodes) => format!("not passed on to {nodes:?}"),
                     ReplicaReply::Status(status) => match &status.not_ready {
                         None => format!("{} is well", status.name),
-                        Some(why) => format!("{}: {why}", status.name),
+                        Some(reason) => format!("{}: {reason}", status.name),
                     },
                 };
                 format!("{} {line}", self.id(*id))
@@ -322,7 +333,7 @@ impl Cluster {
         }
     }
 
-    /// The text of a log, with the first delta of each entry.
+    /// Formats a Paxos log, showing the first delta of each entry.
     fn entries(&mut self, from: usize, log: &[LogEntry]) -> String {
         let mut deltas = Vec::new();
         for change in log.iter().filter_map(|entry| entry.changes.first()) {
@@ -358,18 +369,19 @@ impl Cluster {
     fn record_from(&mut self, from: usize, record: &Record) -> String {
         let mut parts = Vec::new();
         for sibling in record.live() {
-            let value = decode_value(&sibling.payload).map(|v| v.data);
-            let value = value.map(|v| String::from_utf8_lossy(&v).into_owned());
+            let value = decode_value(&sibling.payload)
+                .map(|v| v.data)
+                .map(|v| String::from_utf8_lossy(&v).into_owned());
             let dot = self.dot(Some(from), sibling.range.dot);
-            parts.push(format!("{dot} = {}", value.unwrap_or_else(|why| why)));
+            parts.push(format!("{dot} = {}", value.unwrap_or_else(|reason| reason)));
         }
-        let removed = self.runs(Some(from), record.tombstones());
+        let removed = self.format_intervals(Some(from), record.tombstones());
         parts.extend(removed.into_iter().map(|run| format!("{run} removed")));
         format!("{{{}}}", parts.join(", "))
     }
 
-    /// The text of each interval of dots.
-    fn runs(&mut self, from: Option<usize>, dots: &DotSet) -> Vec<String> {
+    /// Formats each interval of dots.
+    fn format_intervals(&mut self, from: Option<usize>, dots: &DotSet) -> Vec<String> {
         let mut runs = Vec::new();
         for (actor, intervals) in dots.iter() {
             for (first, last) in intervals.iter() {
@@ -384,12 +396,12 @@ impl Cluster {
         runs
     }
 
-    fn sealed(&mut self, key: &str, sealed: &Bytes) -> String {
+    fn format_context(&mut self, key: &str, sealed: &Bytes) -> String {
         if sealed.is_empty() {
             return "nothing".to_owned();
         }
         match dots_in(key, sealed) {
-            Some(dots) => format!("{{{}}}", self.runs(None, &dots).join(", ")),
+            Some(dots) => format!("{{{}}}", self.format_intervals(None, &dots).join(", ")),
             None => "(unreadable)".to_owned(),
         }
     }

@@ -1,4 +1,4 @@
-//! Recognises the messages between nodes, and builds them.
+//! Predicates and constructors for messages between nodes.
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Record};
@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 use super::*;
 
 impl Envelope {
-    pub(crate) fn goes(&self, from: usize, to: usize) -> bool {
+    pub(crate) fn has_endpoints(&self, from: usize, to: usize) -> bool {
         (self.from, self.to) == (from, to)
     }
 
@@ -29,14 +29,14 @@ impl Envelope {
 
     pub(crate) fn as_layout_request(&self) -> Option<&LayoutRequest> {
         match &self.message {
-            Message::Replica(_, _, ReplicaRequest::Layout(asked)) => Some(asked),
+            Message::Replica(_, _, ReplicaRequest::Layout(request)) => Some(request),
             _ => None,
         }
     }
 
     pub(crate) fn as_maintenance(&self) -> Option<&MaintenanceRequest> {
         match &self.message {
-            Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => Some(asked),
+            Message::Replica(_, _, ReplicaRequest::Maintenance(request)) => Some(request),
             _ => None,
         }
     }
@@ -53,12 +53,12 @@ pub(crate) fn is_merge(e: &Envelope) -> bool {
     e.as_merge().is_some()
 }
 
-/// Whether a message asks a replica for its data of a key.
+/// Whether a message is a replica read request.
 pub(crate) fn is_read(e: &Envelope) -> bool {
     matches!(e.message, Message::Replica(_, _, ReplicaRequest::Read(_)))
 }
 
-/// Whether a message is a client's request that a node forwards.
+/// Whether a message is a forwarded client request.
 pub(crate) fn is_forwarded(e: &Envelope) -> bool {
     matches!(e.message, Message::Request(..))
 }
@@ -72,16 +72,16 @@ pub(crate) fn is_ownership_request(envelope: &Envelope) -> bool {
 
 /// Whether a message is part of an exchange.
 pub(crate) fn is_exchange(e: &Envelope) -> bool {
-    use {MaintenanceReply as Reply, MaintenanceRequest as Asked};
+    use MaintenanceReply as Reply;
     let is_request = matches!(
         e.as_maintenance(),
         Some(
-            Asked::Roots(_)
-                | Asked::Root(_)
-                | Asked::Parts(_)
-                | Asked::Tombstones(_)
-                | Asked::Reconcile(_)
-                | Asked::Stream(_)
+            MaintenanceRequest::Roots(_)
+                | MaintenanceRequest::Root(_)
+                | MaintenanceRequest::Parts(_)
+                | MaintenanceRequest::Tombstones(_)
+                | MaintenanceRequest::Reconcile(_)
+                | MaintenanceRequest::Stream(_)
         )
     );
     let is_reply = matches!(
@@ -98,13 +98,13 @@ pub(crate) fn is_exchange(e: &Envelope) -> bool {
     is_request || is_reply
 }
 
-/// Whether a message contains the votes of a replica about dots, with its record.
+/// Whether a message carries a replica's dot statuses and record.
 pub(crate) fn has_dot_statuses(e: &Envelope) -> bool {
     let reply = e.as_maintenance_reply();
     matches!(reply, Some(MaintenanceReply::DotStatuses(_)))
 }
 
-/// Whether a message tells a node to delete confirmed tombstones and expired values.
+/// Whether a message is the reply to a maintenance handshake.
 pub(crate) fn is_handshake_response(e: &Envelope) -> bool {
     matches!(
         e.as_maintenance_reply(),
@@ -112,13 +112,16 @@ pub(crate) fn is_handshake_response(e: &Envelope) -> bool {
     )
 }
 
+/// Whether a message requests the purge of confirmed tombstones and expired values.
 pub(crate) fn is_purge(e: &Envelope) -> bool {
-    let asked = e.as_maintenance();
-    matches!(asked, Some(MaintenanceRequest::PurgeTombstones(_)))
+    matches!(
+        e.as_maintenance(),
+        Some(MaintenanceRequest::PurgeTombstones(_))
+    )
 }
 
 impl Cluster {
-    /// The message with which a peer asks to merge a record.
+    /// Builds a peer's request to merge a record.
     pub(crate) fn merge(&self, id: u64, key: &str, record: &Record) -> Message {
         self.merge_bytes(id, key, record.encode())
     }
@@ -144,13 +147,13 @@ impl Cluster {
         message
     }
 
-    /// The message with which a peer asks to keep a record of [`KEY`] as a hint for `target`.
+    /// Builds a peer's request to store a record of [`KEY`] as a hint for `target`.
     pub(crate) fn hint(&self, id: u64, record: &Record, target: usize) -> Message {
         let target = Some(NodeId(target as u64));
         self.merge_as(id, KEY, record, |merge| merge.hint_for = target)
     }
 
-    /// The message with which a peer asks for the record of a key, or for the digest.
+    /// Builds a peer's request for a key's record or digest.
     pub(crate) fn read_message(&self, id: u64, key: &str, digest_only: bool) -> Message {
         let read = ReadRequest {
             vnode: self.vnode(key),
@@ -165,18 +168,18 @@ impl Cluster {
         Message::Replica(RequestId(id), self.header(), ReplicaRequest::Read(read))
     }
 
-    /// The message with which a peer asks for a step of maintenance.
-    pub(crate) fn maintenance(&self, id: u64, asked: MaintenanceRequest) -> Message {
-        let asked = ReplicaRequest::Maintenance(Box::new(asked));
-        Message::Replica(RequestId(id), self.header(), asked)
+    /// Wraps a maintenance request in a peer message.
+    pub(crate) fn maintenance(&self, id: u64, request: MaintenanceRequest) -> Message {
+        let request = ReplicaRequest::Maintenance(Box::new(request));
+        Message::Replica(RequestId(id), self.header(), request)
     }
 
-    /// These tombstones of [`KEY`], as garbage collection names them.
+    /// Builds the garbage collector's representation of these tombstones of [`KEY`].
     pub(crate) fn tombstones(&self, dots: &[Dot]) -> VnodeTombstones {
         let tombstones = KeyTombstones {
             bucket: BucketId::new(BUCKET, 0),
             key: KEY.into(),
-            dots: DotSet::from_iter(dots.iter().copied()).encode(),
+            dots: dots.iter().copied().collect::<DotSet>().encode(),
             expired: false,
         };
         VnodeTombstones {
@@ -185,21 +188,22 @@ impl Cluster {
         }
     }
 
-    /// The message with which a peer asks what became of a dot of [`KEY`].
+    /// Builds a peer's request for the status of a dot of [`KEY`].
     pub(crate) fn dot_status_request(&self, id: u64, dot: Dot) -> Message {
-        let asked = DotStatusRequest {
+        let request = DotStatusRequest {
             vnode: self.vnode(KEY),
             bucket: BucketId::new(BUCKET, 0),
             key: KEY.into(),
             dots: vec![(dot.actor.0, dot.counter)],
         };
-        self.maintenance(id, MaintenanceRequest::DotStatuses(asked))
+        self.maintenance(id, MaintenanceRequest::DotStatuses(request))
     }
 
-    /// `by` asks a node what it knows of a dot of [`KEY`]. `None` if the node rejects.
-    pub(crate) fn dot_status(&mut self, of: usize, by: usize, dot: Dot) -> Option<DotStatus> {
-        self.inject(by, of, self.dot_status_request(u64::MAX, dot));
-        self.sync(of);
+    /// Queries node `to` for the status of a dot of [`KEY`], on behalf of node `from`. Returns
+    /// `None` if the request is rejected.
+    pub(crate) fn dot_status(&mut self, to: usize, from: usize, dot: Dot) -> Option<DotStatus> {
+        self.inject(from, to, self.dot_status_request(u64::MAX, dot));
+        self.sync(to);
         let replies = self.hold(|e| matches!(e.message, Message::Reply(RequestId(u64::MAX), _)));
         match replies[0].as_maintenance_reply()? {
             MaintenanceReply::DotStatuses(reply) if reply.statuses.len() == 1 => {
@@ -209,7 +213,7 @@ impl Cluster {
         }
     }
 
-    /// The header of requests between nodes that know this layout.
+    /// Returns the header for peer requests under the cluster's layout.
     pub(crate) fn header(&self) -> Header {
         Header {
             layout_version: self.layout.version(),

@@ -1,20 +1,20 @@
-//! The vocabulary of all tests: a cluster of nodes with disks in memory, which the test controls.
+//! The test harness: a cluster of nodes with in-memory disks, fully controlled by the test.
 //!
-//! Messages stay on the wire until the test delivers them. Disks sync on command, and time passes
-//! only on command. Every event is one line of a log, and a failing test prints this log.
+//! Messages remain in flight until the test delivers them. Disks sync and time advances only when
+//! the test requests it. Every event is appended to a log, which a failing test prints.
 //!
-//! | file | what a test does with it |
+//! | file | purpose |
 //! |---|---|
 //! | `setup` | starts a cluster |
-//! | `requests`, `values` | builds the requests of clients |
-//! | `client` | sends them: `submit` only sends, and `call`, `store` and `read` also deliver |
-//! | `responses` | takes their responses apart |
-//! | `network`, `messages` | delivers, loses, holds back and forges messages |
+//! | `requests`, `values` | builds client requests |
+//! | `client` | sends requests: `submit` only sends; `call`, `store` and `read` also deliver |
+//! | `responses` | inspects responses |
+//! | `network`, `messages` | delivers, drops, delays and forges messages |
 //! | `disks` | syncs, fills and corrupts disks, and restarts nodes |
-//! | `time` | lets time pass, and sets clocks |
-//! | `records` | finds the replicas of a key, and looks at their records |
+//! | `time` | advances time, and sets clocks |
+//! | `records` | finds a key's replicas, and inspects their records |
 //! | `consensus` | creates a linearizable bucket, and runs its rounds one by one |
-//! | `distant`, `filled` | starts a cluster with latency, or with a large partition |
+//! | `wan`, `populated` | starts a cluster with latency, or with a large partition |
 
 mod client;
 mod cluster;
@@ -46,7 +46,7 @@ pub(crate) use time::*;
 pub(crate) use values::*;
 pub(crate) use wan::*;
 
-/// The bucket of every request that names no other one.
+/// The default bucket for requests.
 pub(crate) const BUCKET: &str = "b";
-/// The key of the tests that need only one.
+/// The key used by single-key tests.
 pub(crate) const KEY: &str = "k";

@@ -1,4 +1,4 @@
-//! The connections between the nodes, and the messages on the wire.
+//! Controls connections between nodes and the delivery of messages.
 
 use quorate_node::Input;
 use quorate_protocol::{Message, ReplicaReply, RequestId};
@@ -9,30 +9,30 @@ use super::*;
 impl Cluster {
     // ---- Connections ----
 
-    pub(crate) fn up(&mut self, at: usize, who: usize) {
-        self.note(format!("n{at} reaches n{who}"));
-        self.input(at, Input::Up(NodeId(who as u64)));
+    pub(crate) fn up(&mut self, at: usize, peer: usize) {
+        self.note(format!("n{at} reaches n{peer}"));
+        self.input(at, Input::Up(NodeId(peer as u64)));
     }
 
-    pub(crate) fn down(&mut self, at: usize, who: usize) {
-        self.note(format!("n{at} no longer reaches n{who}"));
-        self.input(at, Input::Down(NodeId(who as u64)));
+    pub(crate) fn down(&mut self, at: usize, peer: usize) {
+        self.note(format!("n{at} no longer reaches n{peer}"));
+        self.input(at, Input::Down(NodeId(peer as u64)));
     }
 
-    /// Two nodes notice that they reach each other.
+    /// Notifies two nodes that their connection is up.
     pub(crate) fn link(&mut self, a: usize, b: usize) {
         self.up(a, b);
         self.up(b, a);
     }
 
-    /// Two nodes notice that they no longer reach each other.
+    /// Notifies two nodes that their connection is down.
     pub(crate) fn unlink(&mut self, a: usize, b: usize) {
         self.down(a, b);
         self.down(b, a);
     }
 
-    /// All connections of a node close, and the messages on them are lost. A later message still
-    /// arrives, for example over a connection that the test opens.
+    /// Closes all of a node's connections and drops their in-flight messages. Later messages are
+    /// still delivered, for example over a connection that the test opens.
     pub(crate) fn close_links(&mut self, node: usize) {
         self.wire.retain(|e| !e.involves(node));
         for other in (0..self.nodes.len()).filter(|n| *n != node) {
@@ -40,7 +40,7 @@ impl Cluster {
         }
     }
 
-    /// A node connects with all others, whatever has happened to their connections before.
+    /// Connects a node to all others, regardless of the previous connection state.
     pub(crate) fn open_links(&mut self, node: usize) {
         for other in (0..self.nodes.len()).filter(|n| *n != node) {
             self.link(other, node);
@@ -63,10 +63,11 @@ impl Cluster {
         }
     }
 
-    /// `at` connects to `who` again, and starts exchanges with it. `who` starts none.
-    pub(crate) fn start_exchanges(&mut self, at: usize, who: usize) {
-        self.down(at, who);
-        self.up(at, who);
+    /// Reconnects `at` to `peer` on one side only, so that `at` starts exchanges and `peer` does
+    /// not.
+    pub(crate) fn start_exchanges(&mut self, at: usize, peer: usize) {
+        self.down(at, peer);
+        self.up(at, peer);
     }
 
     // ---- Messages ----
@@ -79,13 +80,13 @@ impl Cluster {
 
     /// Takes the oldest message from one node to another off the wire.
     pub(crate) fn take_oldest(&mut self, from: usize, to: usize) -> Envelope {
-        let at = self.wire.iter().position(|e| e.goes(from, to));
+        let index = self.wire.iter().position(|e| e.has_endpoints(from, to));
         self.wire
-            .remove(at.unwrap_or_else(|| panic!("nothing is on its way from n{from} to n{to}")))
+            .remove(index.unwrap_or_else(|| panic!("nothing is on its way from n{from} to n{to}")))
     }
 
-    pub(crate) fn deliver_nth(&mut self, at: usize) {
-        let envelope = self.wire.remove(at);
+    pub(crate) fn deliver_nth(&mut self, index: usize) {
+        let envelope = self.wire.remove(index);
         self.arrive(envelope);
     }
 
@@ -98,12 +99,12 @@ impl Cluster {
         self.input(to, Input::Message(NodeId(from as u64), message));
     }
 
-    /// Delivers a message that the test has made.
+    /// Delivers a message built by the test.
     pub(crate) fn inject(&mut self, from: usize, to: usize, message: Message) {
         self.arrive(Envelope { from, to, message });
     }
 
-    /// Delivers a reply that the test has made.
+    /// Delivers a reply built by the test.
     pub(crate) fn inject_reply(
         &mut self,
         from: usize,
@@ -114,7 +115,7 @@ impl Cluster {
         self.inject(from, to, Message::Reply(id, reply));
     }
 
-    /// Delivers a message that the test has made, and takes the replies off the wire.
+    /// Delivers a message built by the test, and takes the replies off the wire.
     pub(crate) fn replies_to(
         &mut self,
         from: usize,
@@ -128,11 +129,13 @@ impl Cluster {
     pub(crate) fn replies_after(&mut self, event: impl FnOnce(&mut Self)) -> Vec<ReplicaReply> {
         let before = self.wire.len();
         event(self);
-        let reply = |e: Envelope| match e.message {
-            Message::Reply(_, reply) => reply,
-            other => panic!("not a reply: {other:?}"),
-        };
-        self.wire.drain(before..).map(reply).collect()
+        self.wire
+            .drain(before..)
+            .map(|e| match e.message {
+                Message::Reply(_, reply) => reply,
+                other => panic!("not a reply: {other:?}"),
+            })
+            .collect()
     }
 
     /// Delivers the oldest message from `at` to `other`, and then the reply.
@@ -148,14 +151,14 @@ impl Cluster {
         self.deliver(replica, at);
     }
 
-    /// Delivers such messages until none is left. No disk syncs meanwhile.
+    /// Delivers matching messages until none remain, without syncing any disk.
     pub(crate) fn deliver_all(&mut self, mut is_wanted: impl FnMut(&Envelope) -> bool) {
-        while let Some(at) = self.wire.iter().position(&mut is_wanted) {
-            self.deliver_nth(at);
+        while let Some(index) = self.wire.iter().position(&mut is_wanted) {
+            self.deliver_nth(index);
         }
     }
 
-    /// Delivers only the messages about ownership. So a waiting exclusive write begins.
+    /// Delivers only ownership messages, which lets a waiting exclusive write begin.
     pub(crate) fn grant_ownership(&mut self) {
         let is_grant = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Done));
         self.deliver_all(|e| is_ownership_request(e) || is_grant(e));
@@ -175,22 +178,23 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::settle`], but some messages stay on the wire.
-    pub(crate) fn settle_without(&mut self, mut stays: impl FnMut(&Envelope) -> bool) {
+    /// Like [`Cluster::settle`], but leaves messages that match `is_held` in flight.
+    pub(crate) fn settle_without(&mut self, mut is_held: impl FnMut(&Envelope) -> bool) {
         loop {
-            self.deliver_all(|e| !stays(e));
-            let disks = 0..self.disks.len();
-            let behind: Vec<usize> = disks.filter(|at| self.is_unsynced(*at)).collect();
-            if behind.is_empty() && !self.prefetch_all() {
+            self.deliver_all(|e| !is_held(e));
+            let unsynced: Vec<usize> = (0..self.disks.len())
+                .filter(|at| self.is_unsynced(*at))
+                .collect();
+            if unsynced.is_empty() && !self.prefetch_all() {
                 return;
             }
-            for at in behind {
+            for at in unsynced {
                 self.sync(at);
             }
         }
     }
 
-    /// Like [`Cluster::settle`], but the disk of this node does not sync.
+    /// Like [`Cluster::settle`], but does not sync the disk of node `slow`.
     pub(crate) fn settle_without_disk(&mut self, slow: usize) {
         loop {
             self.deliver_all(|_| true);
@@ -201,37 +205,40 @@ impl Cluster {
         }
     }
 
-    /// Loses all messages in flight from one node to another.
+    /// Drops all in-flight messages from one node to another.
     pub(crate) fn lose(&mut self, from: usize, to: usize) {
         self.note(format!("lost: n{from} -> n{to}"));
-        self.wire.retain(|e| !e.goes(from, to));
+        self.wire.retain(|e| !e.has_endpoints(from, to));
     }
 
-    /// Loses all bucket tables in flight.
+    /// Drops all in-flight bucket tables.
     pub(crate) fn lose_bucket_tables(&mut self) {
-        let is_table = |m: &Message| matches!(m, Message::Reply(_, ReplicaReply::Buckets(_)));
-        self.wire.retain(|envelope| !is_table(&envelope.message));
+        self.wire
+            .retain(|e| !matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_))));
     }
 
-    /// Takes such messages off the wire, so that the test can deliver them later.
+    /// Takes matching messages off the wire, so that the test can deliver them later.
     pub(crate) fn hold(&mut self, mut is_held: impl FnMut(&Envelope) -> bool) -> Vec<Envelope> {
         self.wire.extract_if(.., |e| is_held(e)).collect()
     }
 
-    /// The recipients of such messages on the wire, in the order in which they were sent.
+    /// Returns the recipients of matching in-flight messages, in send order.
     pub(crate) fn recipients(&self, is_wanted: impl Fn(&Envelope) -> bool) -> Vec<usize> {
-        let wanted = self.wire.iter().filter(|e| is_wanted(e));
-        wanted.map(|e| e.to).collect()
+        self.wire
+            .iter()
+            .filter(|e| is_wanted(e))
+            .map(|e| e.to)
+            .collect()
     }
 
-    /// The number of such messages on the wire.
+    /// Returns the number of matching in-flight messages.
     pub(crate) fn in_flight(&self, is_wanted: impl Fn(&Envelope) -> bool) -> usize {
         self.recipients(is_wanted).len()
     }
 
     /// The id of the oldest request on the wire from one node to another.
     pub(crate) fn request_id(&self, from: usize, to: usize) -> RequestId {
-        let oldest = self.wire.iter().find(|e| e.goes(from, to));
+        let oldest = self.wire.iter().find(|e| e.has_endpoints(from, to));
         match oldest.map(|e| &e.message) {
             Some(Message::Replica(id, ..) | Message::Request(id, ..)) => *id,
             other => panic!("n{from} asked n{to} nothing: {other:?}"),

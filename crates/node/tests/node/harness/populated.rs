@@ -15,7 +15,7 @@ pub(crate) struct PopulatedCluster {
 }
 
 impl PopulatedCluster {
-    /// The order of the keys on disk is not the order of their dots.
+    /// Creates a cluster with `count` keys, whose order on disk differs from their dot order.
     pub(crate) fn new(count: usize, limits: Limits) -> PopulatedCluster {
         PopulatedCluster::of(Cluster::at_rest(3, limits), count)
     }
@@ -24,46 +24,50 @@ impl PopulatedCluster {
         let vnode = c.vnode("key");
         let all = (0u32..).map(|i| format!("{:08x}", i.wrapping_mul(0x9e37_79b9)));
         let keys = all.filter(|key| c.vnode(key) == vnode).take(count);
-        let mut filled = PopulatedCluster {
+        let mut populated = PopulatedCluster {
             keys: keys.collect(),
             c,
             counter: 0,
             sent_bytes: 0,
         };
         for i in 0..count {
-            filled.put(i, &[0, 1, 2]);
+            populated.put(i, &[0, 1, 2]);
         }
-        // The nodes report their commits, so that a loss will be noticed.
-        filled.c.run_for(2 * SECOND);
-        filled
+        // Let the nodes report their commits, so that a later data loss is detected.
+        populated.c.run_for(2 * SECOND);
+        populated
     }
 
     /// Replaces the value of a key on these nodes.
     pub(crate) fn put(&mut self, i: usize, nodes: &[usize]) {
         let key = &self.keys[i];
-        let old = self.c.record(nodes[0], key);
-        let old: Vec<_> = old.live().iter().map(|s| s.range.dot).collect();
+        let old: Vec<_> = self
+            .c
+            .record(nodes[0], key)
+            .live()
+            .iter()
+            .map(|s| s.range.dot)
+            .collect();
         self.counter += 1;
-        let record = record_with(&[(foreign(self.counter), &"v".repeat(100))], &old);
+        let record = record_with(&[(foreign_dot(self.counter), &"v".repeat(100))], &old);
         for at in nodes {
             self.c.store_record(*at, key, &record);
         }
     }
 
     pub(crate) fn with_holes(count: usize) -> PopulatedCluster {
-        let mut filled = PopulatedCluster::new(count, with_gc());
-        filled.make_holes();
-        filled
+        let mut populated = PopulatedCluster::new(count, with_gc());
+        populated.make_holes();
+        populated
     }
 
-    /// Overwrites every other key, and waits until the tombstones are purged. So a copy of the
-    /// partition has a hole in its clock for each of these keys.
+    /// Overwrites every other key and waits until the tombstones are purged, so that a copy of the
+    /// partition has a gap in its dot clock for each overwritten key.
     pub(crate) fn make_holes(&mut self) {
         for i in (0..self.keys.len()).step_by(2) {
             self.put(i, &[0, 1, 2]);
         }
-        let is_purged = |c: &Cluster, at: usize| c.disks[at].keys(Family::Tombstones).is_empty();
-        self.run_until(|c| (0..3).all(|at| is_purged(c, at)));
+        self.run_until(|c| (0..3).all(|at| c.disks[at].keys(Family::Tombstones).is_empty()));
     }
 
     pub(crate) fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
@@ -79,7 +83,7 @@ impl PopulatedCluster {
         panic!("it has not ended within five minutes");
     }
 
-    /// Node 2 starts on an empty disk, and connects.
+    /// Restarts node 2 on an empty disk and reconnects it.
     pub(crate) fn lose_disk(&mut self) {
         self.c.disconnect(2);
         self.c.replace_disk(2);
@@ -88,13 +92,14 @@ impl PopulatedCluster {
     }
 
     pub(crate) fn recover(&mut self) {
-        self.run_until(|c| c.counted(2, "Recovered") == 8);
+        self.run_until(|c| c.event_count(2, "Recovered") == 8);
         self.assert_equal();
     }
 
     pub(crate) fn assert_equal(&self) {
         for key in &self.keys {
-            let (old, new) = (self.c.record(0, key), self.c.record(2, key));
+            let old = self.c.record(0, key);
+            let new = self.c.record(2, key);
             assert_eq!(old.digest(), new.digest(), "{key}");
         }
     }
@@ -108,27 +113,28 @@ impl PopulatedCluster {
         ]
     }
 
-    /// What all nodes need for `work`, which concerns this many keys.
+    /// Measures the cluster-wide I/O cost of `work`, which processes `keys` keys.
     pub(crate) fn measure(
         &mut self,
         keys: usize,
         work: impl FnOnce(&mut PopulatedCluster),
     ) -> CostCounters {
         self.c.log.clear();
-        (self.c.read_bytes_max, self.c.committed_bytes_max) = (0, 0);
+        self.c.read_bytes_max = 0;
+        self.c.committed_bytes_max = 0;
         let before = self.bytes();
         work(self);
         let after = self.bytes();
-        let for_each_key = |i: usize| (after[i] - before[i]) / keys as u64;
+        let per_key = |i: usize| (after[i] - before[i]) / keys as u64;
         [
-            ("read for each key", for_each_key(0)),
-            ("written for each key", for_each_key(1)),
-            ("sent for each key", for_each_key(2)),
+            ("read for each key", per_key(0)),
+            ("written for each key", per_key(1)),
+            ("sent for each key", per_key(2)),
             ("read for one input", self.c.read_bytes_max),
             ("written for one input", self.c.committed_bytes_max),
         ]
     }
 }
 
-/// Numbers of bytes, with their meanings.
+/// Labelled byte counts.
 pub(crate) type CostCounters = [(&'static str, u64); 5];

@@ -1,4 +1,4 @@
-//! Builds records, finds the replicas of keys, and looks at what the nodes store.
+//! Builds records, finds a key's replicas, and inspects what the nodes store.
 
 use bytes::Bytes;
 use quorate_causal::{Actor, ContextKey, Dot, DotRange, DotSet, Expiry, Reader, Record, Sibling};
@@ -12,13 +12,13 @@ use quorate_storage::Family;
 use super::setup::SECRET;
 use super::*;
 
-/// A value in the encoding that records contain.
+/// Encodes a value as a record payload.
 pub(crate) fn payload(value: &str) -> Bytes {
     quorate_protocol::encode_value(&Value::new(value.to_owned()))
 }
 
 /// A dot whose actor belongs to no node.
-pub(crate) fn foreign(counter: u64) -> Dot {
+pub(crate) fn foreign_dot(counter: u64) -> Dot {
     Dot {
         actor: Actor(99),
         counter,
@@ -39,7 +39,7 @@ pub(crate) fn record_with(live: &[(Dot, &str)], removed: &[Dot]) -> Record {
 /// A record of one value with an expiry time.
 pub(crate) fn expiring_record(counter: u64, value: &str, expires: u64) -> Record {
     let sibling = Sibling {
-        range: DotRange::single(foreign(counter)),
+        range: DotRange::single(foreign_dot(counter)),
         payload: payload(value),
         expiry: Expiry::first(Some(expires)),
     };
@@ -72,8 +72,8 @@ impl Cluster {
     }
 
     fn preference(&self, key: &str) -> (Vec<usize>, Vec<usize>) {
-        let set = Keyspace::new(3, None).expect("a sound keyspace");
-        let preference = self.layout.preference(self.vnode(key).partition, &set);
+        let keyspace = Keyspace::new(3, None).expect("a sound keyspace");
+        let preference = self.layout.preference(self.vnode(key).partition, &keyspace);
         let numbers = |nodes: &[NodeId]| nodes.iter().map(|n| n.0 as usize).collect();
         (
             numbers(&preference.primaries),
@@ -105,15 +105,18 @@ impl Cluster {
     /// The values of a key on a replica.
     pub(crate) fn live(&self, at: usize, key: &str) -> Vec<String> {
         let record = self.record(at, key);
-        let values = record.live().iter().map(|s| {
-            let value = quorate_protocol::decode_value(&s.payload).expect("a sound value");
-            String::from_utf8_lossy(&value.data).into_owned()
-        });
-        values.collect()
+        record
+            .live()
+            .iter()
+            .map(|s| {
+                let value = quorate_protocol::decode_value(&s.payload).expect("a sound value");
+                String::from_utf8_lossy(&value.data).into_owned()
+            })
+            .collect()
     }
 
     /// Whether a replica has no record of a key: no value and no tombstone.
-    pub(crate) fn has_nothing(&self, at: usize, key: &str) -> bool {
+    pub(crate) fn has_no_record(&self, at: usize, key: &str) -> bool {
         self.nodes[at].inspect().stored(BUCKET, key).is_none()
     }
 
@@ -137,7 +140,7 @@ impl Cluster {
 
     /// Whether no node has a record of a key.
     pub(crate) fn is_gone(&self, key: &str) -> bool {
-        (0..self.nodes.len()).all(|at| self.has_nothing(at, key))
+        (0..self.nodes.len()).all(|at| self.has_no_record(at, key))
     }
 
     /// The dot of the first value of a key on a replica.
@@ -145,7 +148,7 @@ impl Cluster {
         self.record(at, key).live()[0].range.dot
     }
 
-    /// The dot clock of the vnode that has [`KEY`].
+    /// The dot clock of [`KEY`]'s vnode.
     pub(crate) fn dot_clock(&self, at: usize) -> DotSet {
         self.nodes[at]
             .inspect()
@@ -153,27 +156,30 @@ impl Cluster {
             .expect("a sound disk")
     }
 
-    /// The number of a node's rows in a family, including the rows that are not written yet.
+    /// The number of rows in a node's column family, including pending writes.
     pub(crate) fn rows(&self, at: usize, family: Family) -> usize {
         let rows = self.nodes[at].storage().scan(family, &[], None, usize::MAX);
         rows.expect("a sound disk").len()
     }
 
     /// The dots in a context of this key, with their ranges.
-    pub(crate) fn opened(&self, key: &str, context: &Bytes) -> DotSet {
+    pub(crate) fn context_dots(&self, key: &str, context: &Bytes) -> DotSet {
         dots_in(key, context).expect("a context that was given out for this key")
     }
 
     /// Merges a record on a replica and syncs its disk, as if a peer had sent the record earlier.
     pub(crate) fn store_record(&mut self, at: usize, key: &str, record: &Record) {
-        let mut buckets = self.nodes[at].inspect().buckets().into_iter();
-        let entry = buckets.find(|entry| entry.name == BUCKET);
+        let entry = self.nodes[at]
+            .inspect()
+            .buckets()
+            .into_iter()
+            .find(|entry| entry.name == BUCKET);
         let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
         let key_bytes = Bytes::copy_from_slice(key.as_bytes());
         let merge = MergeRequest::new(self.vnode(key), bucket, key_bytes, record.encode());
         let merge = ReplicaRequest::Merge(merge);
         let message = Message::Replica(RequestId(u64::MAX), self.header(), merge);
-        self.receive_earlier(at, message);
+        self.deliver_silently(at, message);
     }
 
     pub(crate) fn store_record_on(
@@ -187,8 +193,8 @@ impl Cluster {
         }
     }
 
-    /// A node gets a message from a peer and syncs its disk, without a reply or log entry.
-    pub(crate) fn receive_earlier(&mut self, at: usize, message: Message) {
+    /// Delivers a peer message and syncs the node's disk, discarding any replies and log lines.
+    pub(crate) fn deliver_silently(&mut self, at: usize, message: Message) {
         let from = NodeId(((at + 1) % self.nodes.len()) as u64);
         let sent = self.wire.len();
         self.quietly(|c| {
@@ -202,7 +208,9 @@ impl Cluster {
 
     /// The record that a node holds as a hint for other nodes.
     pub(crate) fn hinted(&self, at: usize, key: &str) -> Record {
-        let hinted = self.nodes[at].inspect().hinted_in(BUCKET, 0, key);
+        let hinted = self.nodes[at]
+            .inspect()
+            .hinted_record_in_generation(BUCKET, 0, key);
         hinted.map_or_else(Record::new, |b| {
             Record::decode(&b).expect("a kept record can be read")
         })
@@ -218,7 +226,7 @@ impl Cluster {
         (0..self.nodes.len()).map(|at| self.hints(at)).sum()
     }
 
-    /// The version of a node's current layout, and that of the newest one during a change.
+    /// Returns a node's current layout version and, during a layout change, the next version.
     pub(crate) fn versions(&self, at: usize) -> (u64, Option<u64>) {
         let known = self.nodes[at].layouts();
         let next = known.change().map(|change| change.chosen.layout.version());
@@ -226,17 +234,21 @@ impl Cluster {
     }
 }
 
-/// The first `count` keys of `key-0`, `key-1` and so on that have a property.
+/// Returns the first `count` keys of `key-0`, `key-1` and so on that match the predicate.
 pub(crate) fn keys_where(count: usize, is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
-    let keys = (0..).map(|i| format!("key-{i}"));
-    keys.filter(|key| is_wanted(key)).take(count).collect()
+    (0..)
+        .map(|i| format!("key-{i}"))
+        .filter(|key| is_wanted(key))
+        .take(count)
+        .collect()
 }
 
 /// The dots in a context. `None` if it is not valid for this key.
 pub(super) fn dots_in(key: &str, context: &Bytes) -> Option<DotSet> {
-    let (secret, bucket) = (ContextKey::new(&SECRET), BucketId::new(BUCKET, 0));
+    let secret = ContextKey::new(&SECRET);
+    let bucket = BucketId::new(BUCKET, 0);
     let body = secret.open(bucket.0, key.as_bytes(), context).ok()?;
-    // The encoding begins with the format, and then has the dots.
+    // Skip the format byte, which precedes the dots.
     Reader::new(body.get(1..)?).dots().ok()
 }
 
@@ -245,7 +257,11 @@ fn record_of(node: &Node, key: &str) -> Record {
     let decode = |b: Bytes| Record::decode(&b).expect("a stored record can be read");
     let stored = node.inspect().stored(BUCKET, key).map(decode);
     let mut all = stored.unwrap_or_default();
-    if let Some(hinted) = node.inspect().hinted_in(BUCKET, 0, key).map(decode) {
+    if let Some(hinted) = node
+        .inspect()
+        .hinted_record_in_generation(BUCKET, 0, key)
+        .map(decode)
+    {
         all.merge(&hinted);
     }
     all

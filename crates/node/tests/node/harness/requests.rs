@@ -1,4 +1,4 @@
-//! Builds the requests of clients, and their options.
+//! Builds client requests and their options.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -25,7 +25,7 @@ pub(crate) fn get(key: &str) -> Request {
     Request::Get(Get::new(BUCKET, key, Options::default()))
 }
 
-/// One write of all keys of these writes.
+/// Combines the keys of several writes into one batch.
 pub(crate) fn batch(writes: &[Request]) -> Request {
     let keys = writes.iter().flat_map(|request| match request {
         Request::Write(write) => write.keys.clone(),
@@ -95,7 +95,7 @@ pub(crate) fn layout(
     }
 }
 
-/// A request for such a [`layout`].
+/// Builds a request to apply a [`layout`].
 pub(crate) fn layout_of(
     version: u64,
     nodes: impl IntoIterator<Item = usize>,
@@ -104,7 +104,7 @@ pub(crate) fn layout_of(
     Request::Apply(Box::new(layout(version, nodes, dead)))
 }
 
-/// The header of a command of an operator, which may use the cluster's own buckets.
+/// The header of an operator command, which may access internal buckets.
 pub(crate) fn as_admin() -> Header {
     Header {
         is_admin: true,
@@ -112,9 +112,9 @@ pub(crate) fn as_admin() -> Header {
     }
 }
 
-// ---- Parts of requests ----
+// ---- Request modifiers ----
 
-/// Adds options and other parts to a request.
+/// Builder methods for requests.
 pub(crate) trait RequestExt: Sized {
     /// Changes all keys of a write.
     fn with_keys(self, change: impl Fn(&mut KeyWrite)) -> Self;
@@ -122,16 +122,16 @@ pub(crate) trait RequestExt: Sized {
     /// Replaces all options.
     fn with(self, options: Options) -> Self;
     fn explained(self) -> Self;
-    /// Lets a new layout lose data.
+    /// Allows a layout change to lose data.
     fn accepting_loss(self) -> Self;
 
-    fn having_seen(self, context: &Bytes) -> Self {
+    fn with_context(self, context: &Bytes) -> Self {
         self.with_keys(|key| key.context = Some(context.clone()))
     }
 
-    /// Makes a write replace nothing.
-    fn keeping_all(self) -> Self {
-        self.having_seen(&Bytes::new())
+    /// Sets an empty context, so that the write replaces no value.
+    fn with_empty_context(self) -> Self {
+        self.with_context(&Bytes::new())
     }
 
     fn on_condition(self, condition: Condition) -> Self {
@@ -217,12 +217,12 @@ pub(crate) fn with_body() -> Options {
     Options::default().return_body()
 }
 
-/// Options for a node that is cut off.
-pub(crate) fn alone() -> Options {
+/// Options that need only one replica, for requests to a disconnected node.
+pub(crate) fn single_replica() -> Options {
     w(1).r(1).sloppy(false)
 }
 
-/// Adds one option to others, as in `w(3).pw(2)`.
+/// Chains options, as in `w(3).pw(2)`.
 pub(crate) trait OptionsExt: Sized {
     fn and(self, change: impl FnOnce(&mut Options)) -> Options;
 
@@ -258,16 +258,19 @@ impl OptionsExt for Options {
     }
 }
 
-/// The header of a request that has passed these credentials. Each is given by its bucket patterns,
-/// separated by spaces.
+/// The header of a request authenticated with these credentials, each given as a space-separated
+/// list of bucket patterns.
 pub(crate) fn with_principals(credentials: &[&str]) -> Header {
-    let principal = |patterns: &&str| quorate_protocol::Principal {
-        name: "tenant".to_owned(),
-        buckets: patterns.split_whitespace().map(str::to_owned).collect(),
-        is_operator: false,
-    };
+    let principals = credentials
+        .iter()
+        .map(|patterns| quorate_protocol::Principal {
+            name: "tenant".to_owned(),
+            buckets: patterns.split_whitespace().map(str::to_owned).collect(),
+            is_operator: false,
+        })
+        .collect();
     Header {
-        principals: credentials.iter().map(principal).collect(),
+        principals,
         ..Header::default()
     }
 }

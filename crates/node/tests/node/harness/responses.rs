@@ -1,4 +1,4 @@
-//! Takes the responses to clients apart, and asserts what they contain.
+//! Accessors and assertions for client responses.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -17,9 +17,9 @@ macro_rules! assert_matches {
 }
 pub(crate) use assert_matches;
 
-/// Asserts that the text of a rejection or of a reason contains these words.
+/// Asserts that a rejection message or reason contains `words`.
 #[track_caller]
-pub(crate) fn assert_says(text: &impl ToString, words: &str) {
+pub(crate) fn assert_contains(text: &impl ToString, words: &str) {
     let text = text.to_string();
     assert!(text.contains(words), "{words:?} is not in {text:?}");
 }
@@ -44,15 +44,15 @@ pub(crate) fn absent() -> Response {
     KeyResponse::Absent.into()
 }
 
-/// The response to a successful write that is no put, such as a delete.
+/// The response to a successful write other than a put, such as a delete.
 pub(crate) fn changed() -> Response {
     let context = Bytes::new();
     KeyResponse::Written { context }.into()
 }
 
-/// The parts of a response. A method panics if the response has no such part.
+/// Response accessors. Each panics if the response has a different type.
 pub(crate) trait ResponseExt {
-    /// Whether a write of one key has succeeded.
+    /// Whether a single-key write succeeded.
     fn is_written(&self) -> bool;
     /// Whether the response guarantees that the request has changed nothing and never will.
     fn nothing_happened(&self) -> bool;
@@ -60,7 +60,7 @@ pub(crate) trait ResponseExt {
     fn all_written(&self) -> Vec<Bytes>;
     /// The values of a multi-value key. An absent key has none.
     fn siblings(&self) -> Vec<LiveValue>;
-    /// The context in the response about one key.
+    /// The context in a single-key response.
     fn context(&self) -> Bytes;
     /// The fencing token of a write to a linearizable bucket.
     fn token(&self) -> u64;
@@ -77,8 +77,10 @@ pub(crate) trait ResponseExt {
     /// The values of a multi-value key, as text.
     #[track_caller]
     fn values(&self) -> Vec<String> {
-        let text = |s: &LiveValue| String::from_utf8_lossy(&s.value.data).into_owned();
-        self.siblings().iter().map(text).collect()
+        self.siblings()
+            .iter()
+            .map(|s| String::from_utf8_lossy(&s.value.data).into_owned())
+            .collect()
     }
 
     /// The dots of the values of a multi-value key.
@@ -96,9 +98,10 @@ pub(crate) trait ResponseExt {
         }
     }
 
-    /// The reason of a rejection of this kind, such as `Rejection::InvalidArgument`.
+    /// Asserts that the rejection has this kind, such as `Rejection::InvalidArgument`, and returns
+    /// its message.
     #[track_caller]
-    fn why(&self, kind: fn(String) -> Rejection) -> String {
+    fn rejection_message(&self, kind: fn(String) -> Rejection) -> String {
         let rejection = self.rejection();
         let message = rejection.to_string();
         match kind(message.clone()) {
@@ -113,7 +116,7 @@ pub(crate) trait ResponseExt {
     }
 }
 
-/// What a pattern binds. Panics at the line of the test if the value does not match.
+/// Extracts a value with a pattern. Panics at the calling test's line if it does not match.
 macro_rules! part {
     ($value:expr, $pattern:pat => $part:expr) => {
         match $value {
@@ -142,9 +145,9 @@ impl ResponseExt for Response {
     #[track_caller]
     fn all_written(&self) -> Vec<Bytes> {
         let keys = part!(self, Response::Keys(keys) | Response::FencedKeys { keys, .. } => keys);
-        let context =
-            |key: &KeyResponse| part!(key, KeyResponse::Written { context } => context.clone());
-        keys.iter().map(context).collect()
+        keys.iter()
+            .map(|key| part!(key, KeyResponse::Written { context } => context.clone()))
+            .collect()
     }
 
     #[track_caller]

@@ -1,5 +1,5 @@
-//! Starts clusters. Nodes run maintenance only if the constructor says so. The limits of each test
-//! then determine how often each kind of maintenance runs.
+//! Cluster constructors. Only some of them enable maintenance; each test's limits then determine
+//! how often each maintenance task runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) fn with_gc() -> Limits {
     }
 }
 
-/// These limits, but no overwrite of a small value is self-contained. So its tombstones are purged.
+/// Disables self-contained overwrites of small values, so that their tombstones are purged.
 pub(crate) fn purging_overwrites(limits: Limits) -> Limits {
     Limits {
         carried_tombstone_bytes_max: 0,
@@ -46,7 +46,7 @@ pub(crate) fn purging_overwrites(limits: Limits) -> Limits {
     }
 }
 
-/// These limits, with a scrub every four seconds.
+/// Enables a scrub every four seconds.
 pub(crate) fn scrubbing(limits: Limits) -> Limits {
     Limits {
         scrub_interval: 4 * SECOND,
@@ -71,7 +71,8 @@ pub(crate) fn node_spec(i: usize, region: &str) -> NodeSpec {
 /// The cluster, with the primaries and the fallbacks of [`KEY`] in the order of its preference
 /// list.
 pub(crate) fn with_roles(c: Cluster) -> (Cluster, [usize; 3], Vec<usize>) {
-    let (primaries, fallbacks) = (c.primaries(KEY), c.fallbacks(KEY));
+    let primaries = c.primaries(KEY);
+    let fallbacks = c.fallbacks(KEY);
     (c, primaries, fallbacks)
 }
 
@@ -83,7 +84,7 @@ impl Cluster {
         Cluster::in_regions(&vec!["here"; nodes])
     }
 
-    /// One node for each region in the list.
+    /// Creates one node per entry in `regions`.
     pub(crate) fn in_regions(regions: &[&str]) -> Self {
         Cluster::with(regions, BucketDefaults::default(), Limits::default())
     }
@@ -110,31 +111,32 @@ impl Cluster {
 
     /// Nodes in one region that have finished their first exchanges.
     pub(crate) fn at_rest(nodes: usize, limits: Limits) -> Self {
-        Cluster::with_maintenance(nodes, limits).rested()
+        Cluster::with_maintenance(nodes, limits).warmed_up()
     }
 
     /// Like [`Cluster::at_rest`], with spare nodes that may join the layout. The nodes also
     /// compare their bucket tables.
     pub(crate) fn at_rest_with_spares(members: usize, spares: usize, limits: Limits) -> Self {
         let c = Cluster::with_spares(&vec!["here"; members + spares], members, limits);
-        c.comparing_tables().rested()
+        c.comparing_tables().warmed_up()
     }
 
     /// Like [`Cluster::at_rest`], with one node for each region in the list. The nodes also compare
     /// their bucket tables.
     pub(crate) fn at_rest_in(regions: &[&str], limits: Limits) -> Self {
         let c = Cluster::with_spares(regions, regions.len(), limits);
-        c.comparing_tables().rested()
+        c.comparing_tables().warmed_up()
     }
 
-    /// Like [`Cluster::at_rest`]. The nodes know the time and have told each other.
+    /// Like [`Cluster::at_rest`], but the nodes have set and compared their clocks.
     pub(crate) fn at_rest_with_clocks(nodes: usize, limits: Limits) -> Self {
         let mut c = Cluster::with_maintenance(nodes, limits);
         c.set_clocks(0);
-        c.rested()
+        c.warmed_up()
     }
 
-    /// Nodes that know the time, and delete expired values after [`SKEW`] and a second.
+    /// Creates nodes with synchronised clocks that delete expired values after [`SKEW`] plus one
+    /// second.
     pub(crate) fn collecting(nodes: usize) -> Self {
         Cluster::collecting_with(nodes, with_gc())
     }
@@ -167,7 +169,7 @@ impl Cluster {
     pub(crate) fn for_redis_with(regions: &[&str], limits: Limits) -> Self {
         let mut c = Cluster::at_rest_in(regions, limits);
         c.create_with_kind(BucketKind::Redis);
-        c.rested()
+        c.warmed_up()
     }
 
     // ---- With maintenance, before the first exchanges ----
@@ -190,21 +192,21 @@ impl Cluster {
         Cluster::build(regions, regions.len(), partitions, defaults, limits, true)
     }
 
-    // ---- Changes to a new cluster ----
+    // ---- Modifiers for a new cluster ----
 
-    /// The nodes synchronise their bucket tables from now on.
+    /// Enables bucket table synchronisation.
     pub(crate) fn comparing_tables(mut self) -> Self {
         self.compares_tables = true;
         self
     }
 
-    /// The nodes have had time for their first exchanges, and have compared their clocks.
-    pub(crate) fn rested(mut self) -> Self {
+    /// Runs the cluster long enough for the first exchanges and clock comparisons.
+    pub(crate) fn warmed_up(mut self) -> Self {
         self.quietly(|c| c.run_for(2 * SECOND));
         self
     }
 
-    /// The bucket has groups, which end at a slash.
+    /// Groups the bucket's keys by their prefix up to a slash.
     pub(crate) fn grouped(mut self) -> Self {
         self.compares_tables = true;
         self.call_and_wait(0, group_by("/")).bucket();
@@ -237,7 +239,7 @@ impl Cluster {
             wire: Vec::new(),
             responses: Vec::new(),
             responded: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
             log: String::new(),
             compares_tables: false,
             own_replica: Vec::new(),
@@ -297,8 +299,8 @@ impl Cluster {
     }
 }
 
-/// The disk of a founder that has compared its bucket table, in which the bucket is in use already.
-/// So the first write of a test is like all others.
+/// Creates the disk of a founder whose bucket table is already synchronised and contains
+/// [`BUCKET`], so that a test's first write behaves like any other.
 pub(super) fn new_disk() -> MemoryDisk {
     let entry = BucketEntry {
         version: 1,

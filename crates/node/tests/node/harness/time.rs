@@ -1,5 +1,5 @@
-//! Lets time pass, and sets the clocks of the nodes. Maintenance starts only when a node is woken,
-//! so it needs time to pass.
+//! Advances time and sets the nodes' wall clocks. Maintenance starts only when a node is woken, so
+//! it requires time to advance.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(crate) fn ms(time: Duration) -> u64 {
 }
 
 impl Cluster {
-    /// Advances the clock, and wakes all nodes whose wake-up time has come.
+    /// Advances the monotonic clock, and wakes all nodes whose timers are due.
     pub(crate) fn pass(&mut self, time: Duration) {
         self.note(format!("{} ms pass", time.as_millis()));
         self.now = self.now.after(time);
@@ -35,24 +35,28 @@ impl Cluster {
         }
     }
 
-    /// Wakes a node until the scheduler allows no further step. No time passes.
+    /// Wakes a node until the scheduler allows no further step, without advancing time.
     pub(crate) fn run_due_steps(&mut self, at: usize) {
         while self.nodes[at].wake_at().is_some_and(|t| t <= self.now) {
             self.input(at, Input::Wake);
-            self.nodes[at].wake_took(Duration::ZERO);
+            self.nodes[at].record_wake_duration(Duration::ZERO);
         }
     }
 
-    /// Lets time pass, and delivers messages and syncs disks meanwhile.
+    /// Advances time while delivering messages and syncing disks.
     pub(crate) fn run_for(&mut self, time: Duration) {
         self.run_without(time, |_| false);
     }
 
-    /// Like [`Cluster::run_for`], but some messages stay on the wire.
-    pub(crate) fn run_without(&mut self, time: Duration, mut stays: impl FnMut(&Envelope) -> bool) {
+    /// Like [`Cluster::run_for`], but leaves messages that match `is_held` in flight.
+    pub(crate) fn run_without(
+        &mut self,
+        time: Duration,
+        mut is_held: impl FnMut(&Envelope) -> bool,
+    ) {
         let until = self.now.after(time);
         while self.now < until {
-            self.settle_without(&mut stays);
+            self.settle_without(&mut is_held);
             let logged = self.log.len();
             self.pass(STEP);
             if self.log[logged..].lines().count() == 1 {
@@ -60,7 +64,7 @@ impl Cluster {
                 self.log.truncate(logged);
             }
         }
-        self.settle_without(&mut stays);
+        self.settle_without(&mut is_held);
     }
 
     /// Like [`Cluster::run_for`], but some messages take `delay`, as over a slow link.
@@ -71,19 +75,19 @@ impl Cluster {
         mut is_slow: impl FnMut(&Envelope) -> bool,
     ) {
         let until = self.now.after(time);
-        let mut under_way = VecDeque::new();
+        let mut in_flight = VecDeque::new();
         while self.now < until {
             self.run_without(SECOND / 10, &mut is_slow);
             let arrives_at = self.now.after(delay);
-            under_way.extend(self.wire.drain(..).map(|envelope| (arrives_at, envelope)));
-            while under_way.front().is_some_and(|(at, _)| *at <= self.now) {
-                let (_, envelope) = under_way.pop_front().expect("there is one");
+            in_flight.extend(self.wire.drain(..).map(|envelope| (arrives_at, envelope)));
+            while in_flight.front().is_some_and(|(at, _)| *at <= self.now) {
+                let (_, envelope) = in_flight.pop_front().expect("there is one");
                 self.arrive(envelope);
             }
         }
     }
 
-    /// Lets time pass in steps of this length. The cluster settles after each step.
+    /// Advances time in increments of `step`, settling the cluster after each.
     pub(crate) fn run_in_steps(&mut self, time: Duration, step: Duration) {
         let until = self.now.after(time);
         while self.now < until {
@@ -92,15 +96,15 @@ impl Cluster {
         }
     }
 
-    /// Lets six seconds pass, which is enough for a handoff of hints.
-    pub(crate) fn run_a_while(&mut self) {
+    /// Runs for six seconds, which is long enough for a hinted handoff.
+    pub(crate) fn run_for_handoff(&mut self) {
         self.settle();
         self.run_in_steps(6 * SECOND, 100 * MS);
     }
 
-    // ---- The time of day ----
+    // ---- Wall clocks ----
 
-    /// The right time of day, in milliseconds since the Unix epoch.
+    /// The true wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
         NOON + (self.now.0 - 1_000_000) / 1_000
     }
@@ -120,12 +124,16 @@ impl Cluster {
     }
 
     pub(crate) fn set_clocks(&mut self, after_noon_ms: i64) {
-        (0..self.nodes.len()).for_each(|at| self.set_clock(at, after_noon_ms));
+        for at in 0..self.nodes.len() {
+            self.set_clock(at, after_noon_ms);
+        }
     }
 
-    /// Like [`Cluster::pass`]. Then all clocks show the right time of day.
+    /// Like [`Cluster::pass`], and then sets all wall clocks to the true time.
     pub(crate) fn advance_clocks(&mut self, time: Duration) {
         self.pass(time);
-        (0..self.nodes.len()).for_each(|at| self.set_clock_to(at, self.now_ms()));
+        for at in 0..self.nodes.len() {
+            self.set_clock_to(at, self.now_ms());
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Requests about counters, sets, maps, expiry times and Redis values. Requests without an argument
-//! for the key use [`KEY`].
+//! Builds requests for counters, sets, maps, expiry times and Redis values. Builders without a key
+//! parameter use [`KEY`].
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub(crate) fn elements(add: &[&str], remove: &[&str]) -> Request {
     })
 }
 
-/// The change of some fields of a map.
+/// An operation that updates the given map fields.
 pub(crate) fn fields<const N: usize>(changes: [(&str, Operation); N]) -> Operation {
     let update = changes.map(|(name, operation)| (name.parse().expect("a field"), operation));
     Operation::Update {
@@ -75,32 +75,32 @@ pub(crate) fn set(elements: &[&str]) -> Option<Value> {
 
 // ---- Expiry times ----
 
-pub(crate) fn lasting(request: Request, lifetime: ExpirySpec) -> Request {
+pub(crate) fn with_expiry(request: Request, expiry: ExpirySpec) -> Request {
     request.with_keys(|key| match &mut key.action {
         Action::Put(values) => {
             for new in values {
-                new.lifetime = Some(lifetime);
+                new.lifetime = Some(expiry);
             }
         }
-        Action::Change(change) => change.lifetime = Some(lifetime),
+        Action::Change(change) => change.lifetime = Some(expiry),
         other => panic!("{other:?} stores nothing"),
     })
 }
 
-pub(crate) fn lasting_ttl(request: Request) -> Request {
-    lasting(request, ExpirySpec::Ms(ms(TTL)))
+pub(crate) fn with_test_ttl(request: Request) -> Request {
+    with_expiry(request, ExpirySpec::Ms(ms(TTL)))
 }
 
-pub(crate) fn expire(lifetime: ExpirySpec) -> Request {
-    write_key(KEY, Action::Expire(lifetime))
+pub(crate) fn expire(expiry: ExpirySpec) -> Request {
+    write_key(KEY, Action::Expire(expiry))
 }
 
-/// Extends a value to at least this time from now on.
+/// Extends a value's expiry to at least `time` from now.
 pub(crate) fn touch(time: Duration) -> Request {
     expire(ExpirySpec::MsAtLeast(ms(time)))
 }
 
-/// The expiry time of the value in a response. The outer `None` says that there is no value.
+/// The expiry time of the value in a response. The outer `None` means that the key is absent.
 pub(crate) fn expiry_in(response: &Response) -> Option<Option<u64>> {
     match response.clone().of_key() {
         Ok(KeyResponse::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
@@ -112,7 +112,7 @@ pub(crate) fn expiry_in(response: &Response) -> Option<Option<u64>> {
 
 // ---- Redis ----
 
-/// A command without its key.
+/// Parses a Redis command, given without its key.
 pub(crate) fn command(line: &str) -> Operation {
     Operation::Redis(KeyCommand::parse(line).unwrap())
 }
@@ -130,7 +130,7 @@ pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
     write_key(key, Action::Change(change))
 }
 
-/// The kinds of buckets that have plain overwrites.
+/// The bucket kinds that support overwriting a whole value.
 pub(crate) const WHOLE_KINDS: [BucketKind; 3] =
     [BucketKind::MultiValue, BucketKind::Lww, BucketKind::Redis];
 
@@ -145,11 +145,11 @@ pub(crate) fn overwrite(
         (BucketKind::Redis, None) => run(key, &format!("SET {value}")),
         (BucketKind::Redis, Some(ttl)) => run(key, &format!("SET {value} PX {}", ms(ttl))),
         (_, None) => put(key, value),
-        (_, Some(ttl)) => lasting(put(key, value), ExpirySpec::Ms(ms(ttl))),
+        (_, Some(ttl)) => with_expiry(put(key, value), ExpirySpec::Ms(ms(ttl))),
     }
 }
 
-/// The options of a script's requests during its reservation of a key.
+/// The options that a script's requests use while it holds a key reservation.
 pub(crate) fn reserving(number: u32) -> Options {
     Options {
         before_write: true,
@@ -179,13 +179,13 @@ impl Cluster {
         (response != absent()).then(|| Value::decode(&response.crdt().value).expect("a value"))
     }
 
-    /// What [`ends`] says about a read from this many replicas.
+    /// Reads [`KEY`] from this many replicas, and returns its expiry as [`expiry_in`] does.
     #[track_caller]
     pub(crate) fn expiry(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
         expiry_in(&self.call(at, get(KEY).with(r(replicas))))
     }
 
-    /// A write to a bucket of any kind, which must succeed.
+    /// Runs a write to a bucket of any kind, which must succeed.
     #[track_caller]
     pub(crate) fn write(&mut self, at: usize, request: Request) {
         let response = self.call(at, request).of_key();

@@ -80,7 +80,7 @@ fn a_read_succeeds_if_the_owner_is_unresponsive() {
 }
 
 #[test]
-fn a_replica_takes_its_reads_back_from_a_stalled_owner_without_a_hedge() {
+fn a_replica_stops_forwarding_reads_to_a_stalled_owner_without_a_hedge() {
     let limits = Limits {
         hedge_percent: 0,
         ..no_maintenance()
@@ -155,7 +155,7 @@ fn the_cache_evicts_the_least_recently_used_records_to_stay_within_its_limit() {
 fn a_merge_rejected_by_a_full_disk_leaves_no_trace() {
     let mut c = Set.hot_cluster(3, no_maintenance());
     let before = c.call(2, get(KEY).with(r(1))).crdt().value;
-    c.free_bytes(2, 99);
+    c.set_free_bytes(2, 99);
     c.write(0, Set.write([ITEMS], 0));
     assert_eq!(c.record(2, KEY).live().len(), ITEMS);
     assert_eq!(c.call(2, get(KEY).with(r(1))).crdt().value, before);
@@ -164,7 +164,7 @@ fn a_merge_rejected_by_a_full_disk_leaves_no_trace() {
 #[test]
 fn a_command_rejected_by_a_full_disk_leaves_no_trace() {
     let mut c = Hash.hot_cluster(1, no_maintenance());
-    c.free_bytes(0, 99);
+    c.set_free_bytes(0, 99);
     assert_matches!(
         c.rejected(0, Hash.write([0, ITEMS], 1)),
         Rejection::DiskFull { .. }

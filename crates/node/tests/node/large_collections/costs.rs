@@ -75,7 +75,8 @@ fn a_write_commits_at_most_10_kb_without_the_cache() {
 fn committed_bytes_grow_with_the_square_root_of_the_size() {
     for collection in Collection::ALL {
         let mean = |items, limits| mean_write_bytes(collection, items, History::Fragmented, limits);
-        let (small, large) = (mean(130, no_maintenance()), mean(4 * 130, no_maintenance()));
+        let small = mean(130, no_maintenance());
+        let large = mean(4 * 130, no_maintenance());
         assert!(
             large <= 2 * small,
             "{collection:?}: {small} and {large} bytes"
@@ -86,8 +87,11 @@ fn committed_bytes_grow_with_the_square_root_of_the_size() {
 
 /// A point read of a Redis collection, with its reply if item 0 alone has the highest `version`.
 fn point_read(collection: Collection, version: usize) -> Option<(Request, Reply)> {
-    let top_ten = [0].into_iter().chain((0..ITEMS).rev()).take(10);
-    let top_ten = top_ten.map(|item| Reply::bulk(name(item)));
+    let top_ten = [0]
+        .into_iter()
+        .chain((0..ITEMS).rev())
+        .take(10)
+        .map(|item| Reply::bulk(name(item)));
     match collection {
         Collection::Hash => Some((hget(0), Reply::bulk(value(version)))),
         Collection::SortedSet => Some((query("ZREVRANGE 0 9"), Reply::Array(top_ten.collect()))),
@@ -155,7 +159,8 @@ fn increments_transfer_no_record_while_the_first_replica_is_down() {
 fn reads_through_any_node_transfer_no_record_during_writes() {
     for collection in [Collection::Hash, Collection::SortedSet] {
         let mut c = collection.hot_cluster(5, no_maintenance());
-        let (owner, mut version) = (c.replicas(KEY)[0], 0);
+        let owner = c.replicas(KEY)[0];
+        let mut version = 0;
         for at in 0..5 {
             // The delta reaches one other replica before the read starts, or none.
             for ahead in c.replicas(KEY) {

@@ -47,8 +47,8 @@ fn replace_row(c: &Cluster, family: Family, value: Bytes) {
 
 #[track_caller]
 fn assert_repaired(c: &Cluster, expected: &Record) {
-    assert_eq!(c.counted(VICTIM, "CorruptionDetected"), 1);
-    assert_eq!(c.counted(VICTIM, "CorruptionRepaired"), 1);
+    assert_eq!(c.event_count(VICTIM, "CorruptionDetected"), 1);
+    assert_eq!(c.event_count(VICTIM, "CorruptionRepaired"), 1);
     assert_eq!(c.on_disk(VICTIM, KEY), *expected);
 }
 
@@ -108,7 +108,10 @@ fn a_stale_head_of_the_current_snapshot_is_repaired() {
 fn a_repair_keeps_acknowledged_writes_that_only_the_head_has() {
     for fault in [Fault::Lost, Fault::Corrupt] {
         let mut c = Set.hot_cluster(3, scrubbing(no_maintenance()));
-        let write = c.submit(VICTIM, elements(&["new"], &[&name(0)]).with(alone()));
+        let write = c.submit(
+            VICTIM,
+            elements(&["new"], &[&name(0)]).with(single_replica()),
+        );
         c.settle_without(is_merge);
         assert!(c.is_written(write));
         let expected = c.record(VICTIM, KEY);

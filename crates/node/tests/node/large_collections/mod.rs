@@ -43,7 +43,8 @@ impl Collection {
 
     /// Adds or updates these items of [`KEY`]. `version` determines their values or scores.
     fn write(self, items: impl IntoIterator<Item = usize>, version: usize) -> Request {
-        let (names, value) = (items.into_iter().map(name), value(version));
+        let names = items.into_iter().map(name);
+        let value = value(version);
         change(&match self {
             Self::Set => Operation::Change {
                 add: names.collect(),
@@ -58,11 +59,11 @@ impl Collection {
                 }
             }
             Self::Hash => {
-                let pairs = Vec::from_iter(names.map(|name| format!("{name} {value}")));
+                let pairs: Vec<_> = names.map(|name| format!("{name} {value}")).collect();
                 command(&format!("HSET {}", pairs.join(" ")))
             }
             Self::SortedSet => {
-                let pairs = Vec::from_iter(names.map(|name| format!("{version} {name}")));
+                let pairs: Vec<_> = names.map(|name| format!("{version} {name}")).collect();
                 command(&format!("ZADD {}", pairs.join(" ")))
             }
         })
@@ -72,7 +73,7 @@ impl Collection {
     fn empty_cluster(self, nodes: usize, limits: Limits) -> Cluster {
         let mut c = Cluster::at_rest_with_spares(nodes, 0, limits);
         c.create_with_kind(self.kind());
-        c.rested()
+        c.warmed_up()
     }
 
     /// A cluster in which [`KEY`] has [`ITEMS`] items at version 0. The last ones are only in the
@@ -83,7 +84,8 @@ impl Collection {
             ..limits
         };
         let mut c = self.empty_cluster(nodes, limits);
-        let (owner, in_snapshot) = (c.replicas(KEY)[0], ITEMS - WARM_UP_OPERATIONS);
+        let owner = c.replicas(KEY)[0];
+        let in_snapshot = ITEMS - WARM_UP_OPERATIONS;
         c.write(owner, self.write(0..in_snapshot, 0));
         // The new owner compares its data with the other replicas.
         c.run_for(SECOND);

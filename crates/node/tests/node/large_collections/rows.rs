@@ -41,7 +41,7 @@ fn a_rejected_late_value_does_not_return_after_a_restart() {
     let (mut c, late) = after_purge();
     assert!(c.record(2, KEY).tombstones().is_empty());
     let new = Sibling {
-        range: DotRange::single(foreign(1)),
+        range: DotRange::single(foreign_dot(1)),
         ..late.clone()
     };
     let delta = Record::from_parts(vec![late.clone(), new], DotSet::new());
@@ -50,7 +50,7 @@ fn a_rejected_late_value_does_not_return_after_a_restart() {
             .contains(&SNAPSHOT_WRITE)
     );
     c.restart(2, 0);
-    assert!(c.record(2, KEY).find(foreign(1)).is_some());
+    assert!(c.record(2, KEY).find(foreign_dot(1)).is_some());
     assert_eq!(c.record(2, KEY).find(late.range.dot), None);
 }
 
@@ -98,7 +98,7 @@ fn a_vnode_move_copies_whole_records_and_deletes_snapshots_including_orphans() {
         let mut c = Set.hot_cluster(4, no_maintenance());
         let [first, _, leaving] = c.primaries(KEY);
         let expected = c.record(first, KEY);
-        let staying = Vec::from_iter((0..4).filter(|at| *at != leaving));
+        let staying: Vec<_> = (0..4).filter(|at| *at != leaving).collect();
         if is_orphan {
             lose_record(&c.disks[leaving], KEY, true);
         }
@@ -141,7 +141,7 @@ fn a_bootstrap_streams_whole_records() {
     c.run_without(5 * SECOND, |e| {
         matches!(e.as_maintenance_reply(), Some(MaintenanceReply::Records(_)))
     });
-    assert!(c.counted(2, "PageStreamed") > 0);
+    assert!(c.event_count(2, "PageStreamed") > 0);
     assert_eq!(c.record(2, KEY), expected);
     assert_eq!(c.rows(2, Family::Snapshots), 1);
 }
@@ -152,7 +152,7 @@ fn a_rebuilt_clock_has_the_dots_of_both_rows() {
     c.corrupt_clock(2);
     c.reconnect(2);
     c.run_without(2 * SECOND, is_exchange);
-    assert_eq!(c.counted(2, "LossDetected"), 1);
+    assert_eq!(c.event_count(2, "LossDetected"), 1);
     let clock = c.dot_clock(2);
     assert!(
         c.record(0, KEY)

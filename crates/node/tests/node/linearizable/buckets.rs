@@ -22,7 +22,10 @@ fn l1_the_consistency_is_fixed_at_creation() {
     let (mut c, _) = empty(BucketKind::MultiValue);
     let eventual = properties(|p| p.consistency = Some(Consistency::Eventual));
     let response = c.call_and_wait(0, bucket(BUCKET, BucketAction::Set(eventual)));
-    assert_says(&response.why(Rejection::Conflict), "consistency");
+    assert_contains(
+        &response.rejection_message(Rejection::Conflict),
+        "consistency",
+    );
 }
 
 #[test]
@@ -45,7 +48,8 @@ fn l1_the_creation_needs_all_nodes() {
 fn l1_a_flush_needs_only_a_majority() {
     for absent in 0..3 {
         let (mut c, primaries) = caught_up();
-        let (down, up) = (primaries[absent], primaries[(absent + 1) % 3]);
+        let down = primaries[absent];
+        let up = primaries[(absent + 1) % 3];
         c.disconnect(down);
         let flushed = c.call_and_wait(up, bucket(BUCKET, BucketAction::Clear));
         assert_eq!(flushed.bucket().consistency, Consistency::Linearizable);
@@ -96,7 +100,10 @@ fn l1_no_batch_mixes_linearizable_and_ordinary_buckets() {
     let mut writes = [put("g/1", "v"), put("g/2", "v").in_bucket("ordinary")];
     for _ in 0..2 {
         let response = c.call_and_wait(0, batch(&writes));
-        assert_says(&response.why(Rejection::InvalidArgument), "consistency");
+        assert_contains(
+            &response.rejection_message(Rejection::InvalidArgument),
+            "consistency",
+        );
         writes.reverse();
     }
     assert!(c.is_gone("g/1"));
@@ -118,9 +125,9 @@ fn l2_properties_that_would_weaken_the_bucket_are_rejected() {
         let mut weak = linearizable(BucketKind::MultiValue);
         weak.set(name, value).unwrap();
         let response = c.call_and_wait(0, bucket(BUCKET, BucketAction::Create(weak)));
-        let why = response.why(Rejection::InvalidArgument);
+        let why = response.rejection_message(Rejection::InvalidArgument);
         assert!(why.starts_with(name), "{why}");
-        assert_says(&why, "not supported in a linearizable bucket");
+        assert_contains(&why, "not supported in a linearizable bucket");
     }
 }
 
@@ -145,7 +152,7 @@ fn l2_small_quorums_are_raised_to_a_majority() {
     c.store(owner, put(KEY, "new").with(w(1).dw(0)));
     c.disconnect(owner);
     for request in [put(KEY, "alone"), get(KEY)] {
-        let rejection = c.rejected(owner, request.with(alone()));
+        let rejection = c.rejected(owner, request.with(single_replica()));
         assert_matches!(rejection, Rejection::Unavailable { needed: 2, .. });
     }
     assert_eq!(c.live(owner, KEY), ["new"]);
@@ -181,7 +188,7 @@ fn r_all_waits_for_the_last_replica() {
     c.settle_without(|e| e.to == third);
     assert_eq!(c.response_to(caller), None);
     c.settle();
-    assert_eq!(c.shown(caller), ["old"]);
+    assert_eq!(c.returned_values(caller), ["old"]);
 }
 
 #[test]
@@ -283,9 +290,9 @@ fn a_node_that_has_not_joined_learns_a_bucket_at_its_first_request() {
     c.run_for(2 * SECOND);
     let action = BucketAction::Create(linearizable(BucketKind::MultiValue));
     c.call_and_wait(0, bucket("new", action)).bucket();
-    assert_eq!(c.counted(spare, "BucketLearned"), 0);
+    assert_eq!(c.event_count(spare, "BucketLearned"), 0);
 
     let get = Get::new("new", KEY, Options::default());
     assert_eq!(c.call_and_wait(spare, Request::Get(get)), absent());
-    assert_eq!(c.counted(spare, "BucketLearned"), 1);
+    assert_eq!(c.event_count(spare, "BucketLearned"), 1);
 }

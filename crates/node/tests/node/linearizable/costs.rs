@@ -24,7 +24,8 @@ fn cost_after(c: &mut Cluster, owner: usize, writes: usize) -> WriteCost {
     for _ in 0..writes {
         c.quietly(|c| c.store(owner, put(KEY, "value")));
     }
-    let (logged, committed) = (c.log.len(), committed_bytes(c));
+    let logged = c.log.len();
+    let committed = committed_bytes(c);
     let accesses = c.accesses(KEY, |c| {
         c.store(owner, put(KEY, "value"));
     });
@@ -71,7 +72,7 @@ fn a_get_needs_one_round_and_no_sync() {
     let caller = c.submit(owner, get(KEY));
     c.deliver_all(is_accept);
     c.deliver_all(is_vote);
-    assert_eq!(c.shown(caller), ["old"]);
+    assert_eq!(c.returned_values(caller), ["old"]);
     assert!(c.wire.is_empty());
     assert_eq!(committed_bytes(&c), committed);
 }
@@ -99,10 +100,12 @@ fn a_new_owner_prefetches_the_records_of_an_adopted_log() {
     c.call_and_wait(0, put("g/first", "v"));
     c.run_for(SECOND);
     let owner = (0..3)
-        .find(|at| c.counted(*at, "BallotPrepared") > 0)
+        .find(|at| c.event_count(*at, "BallotPrepared") > 0)
         .unwrap();
     let other = (owner + 1) % 3;
-    let puts = Vec::from_iter((0..20).map(|number| put(&format!("g/{number}"), "v")));
+    let puts: Vec<_> = (0..20)
+        .map(|number| put(&format!("g/{number}"), "v"))
+        .collect();
     choose_unnoticed(&mut c, owner, other, batch(&puts));
     c.disconnect(owner);
     c.make_cold();

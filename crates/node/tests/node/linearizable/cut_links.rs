@@ -78,12 +78,12 @@ fn the_first_primary_returns_when_its_link_does() {
     let (mut c, nodes) = cluster(3);
     c.unlink(nodes[0], nodes[2]);
     settle_duel(&mut c, &nodes);
-    let prepared = c.counted(nodes[0], "BallotPrepared");
+    let prepared = c.event_count(nodes[0], "BallotPrepared");
     fenced(&mut c, nodes[0], put(KEY, "passed on"));
-    assert_eq!(c.counted(nodes[0], "BallotPrepared"), prepared);
+    assert_eq!(c.event_count(nodes[0], "BallotPrepared"), prepared);
     c.link(nodes[0], nodes[2]);
     fenced(&mut c, nodes[1], put(KEY, "returned"));
-    assert!(c.counted(nodes[0], "BallotPrepared") > prepared);
+    assert!(c.event_count(nodes[0], "BallotPrepared") > prepared);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_backoff_does_not_delay_a_failover() {
 }
 
 #[test]
-fn a_failover_is_not_a_duel() {
+fn a_failover_is_not_treated_as_duelling_proposers() {
     let (mut c, [owner, second, _]) = stocked();
     for _ in 0..3 {
         c.disconnect(owner);

@@ -19,7 +19,7 @@ fn cluster(regions: &[&str], n: u8, properties: PropertyChanges) -> (Cluster, us
         ..properties
     });
     c.call_and_wait(0, put(KEY, "old").on_condition(Condition::Absent));
-    let owner = (0..regions.len()).find(|at| c.counted(*at, "OwnershipAcquired") > 0);
+    let owner = (0..regions.len()).find(|at| c.event_count(*at, "OwnershipAcquired") > 0);
     (c, owner.unwrap())
 }
 
@@ -61,7 +61,7 @@ fn a_home_region_without_a_working_quorum_is_replaced() {
 #[test]
 fn an_owner_with_a_full_disk_is_replaced() {
     assert_replaced(ONE_PER_REGION, 1, |c, owner, time| {
-        c.free_bytes(owner, 1);
+        c.set_free_bytes(owner, 1);
         c.run_for(time);
     });
 }
@@ -76,7 +76,7 @@ fn an_owner_behind_a_slow_link_is_replaced() {
 #[test]
 fn wan_latency_and_one_slow_link_move_no_owner() {
     let to_home: fn(&Envelope) -> bool = |e| e.to == 0;
-    for (delay, is_slow) in [(400 * MS, to_home), (2 * SECOND, |e| e.goes(1, 0))] {
+    for (delay, is_slow) in [(400 * MS, to_home), (2 * SECOND, |e| e.has_endpoints(1, 0))] {
         let (mut c, owner) = cluster(ONE_PER_REGION, 1, linearizable(BucketKind::MultiValue));
         c.run_with_delay(10 * SECOND, delay, is_slow);
         c.submit(2, get(KEY));
@@ -90,13 +90,16 @@ fn a_node_that_has_left_forgets_that_the_owner_had_a_full_disk() {
     let mut c = Cluster::at_rest_with_spares(4, 0, no_maintenance())
         .with_bucket(linearizable(BucketKind::MultiValue));
     let [owner, second, third] = c.primaries(KEY);
-    let leaver = (0..4).find(|at| ![owner, second, third].contains(at));
-    let leaver = leaver.unwrap();
-    c.free_bytes(owner, 1);
+    let leaver = (0..4)
+        .find(|at| ![owner, second, third].contains(at))
+        .unwrap();
+    c.set_free_bytes(owner, 1);
     c.run_for(3 * SECOND);
     c.apply(second, layout_of(2, (0..4).filter(|at| *at != leaver), &[]));
-    c.free_bytes(owner, 1 << 40);
-    c.run_without(30 * SECOND, |e| e.goes(owner, leaver) && is_report(e));
+    c.set_free_bytes(owner, 1 << 40);
+    c.run_without(30 * SECOND, |e| {
+        e.has_endpoints(owner, leaver) && is_report(e)
+    });
     c.wire.clear();
     c.run_for(10 * SECOND);
     c.submit(second, get(KEY));
@@ -112,11 +115,11 @@ fn a_node_that_waits_to_join_does_not_move_the_ownership_to_a_degraded_replica()
     c.call_and_wait(spare, put(KEY, "old"));
     c.submit(second, put(KEY, "hangs"));
     hanging_syncs(&mut c, owner, 10 * SECOND);
-    let before = c.counted(owner, "OwnershipAcquired");
+    let before = c.event_count(owner, "OwnershipAcquired");
     for entry in [second, spare] {
         let caller = c.submit(entry, put(KEY, "new"));
         hanging_syncs(&mut c, owner, 3 * SECOND);
         assert_eq!(c.response_to(caller).map(Response::name), Some("Written"));
     }
-    assert_eq!(c.counted(owner, "OwnershipAcquired"), before);
+    assert_eq!(c.event_count(owner, "OwnershipAcquired"), before);
 }

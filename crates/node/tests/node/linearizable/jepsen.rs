@@ -59,8 +59,8 @@ fn a_counter_has_each_increment_once_while_its_owner_changes() {
 fn an_old_proposal_does_not_replace_an_acknowledged_write() {
     let (mut c, [owner, second, _]) = stocked();
     let seen = c.call(owner, get(KEY)).context();
-    accept_alone(&mut c, owner, put(KEY, "unknown").having_seen(&seen));
-    fenced(&mut c, second, put(KEY, "acknowledged").having_seen(&seen));
+    accept_alone(&mut c, owner, put(KEY, "unknown").with_context(&seen));
+    fenced(&mut c, second, put(KEY, "acknowledged").with_context(&seen));
     c.run_for(SECOND);
     c.disconnect(second);
     c.reconnect(owner);
@@ -139,9 +139,9 @@ fn the_response_to_a_batch_has_all_its_keys_in_order() {
     });
     let writes = [put("g/3", "v"), delete("g/2"), put("g/1", "v")];
     let contexts = c.call(0, batch(&writes)).all_written();
-    let are_puts = contexts.iter().map(|context| !context.is_empty());
-    assert_eq!(Vec::from_iter(are_puts), [true, false, true]);
-    c.store(1, put("g/3", "w").having_seen(&contexts[0]));
+    let are_puts: Vec<bool> = contexts.iter().map(|context| !context.is_empty()).collect();
+    assert_eq!(are_puts, [true, false, true]);
+    c.store(1, put("g/3", "w").with_context(&contexts[0]));
 }
 
 /// scylladb/scylladb#5251: new replicas got the data, but not the state of Paxos. So they missed a
@@ -180,10 +180,10 @@ fn an_owner_that_has_missed_its_removal_grants_no_second_lock() {
     c.isolate(owner);
     c.apply(second, layout_of(2, [second, third, 3], &[owner]));
     c.run_for(20 * SECOND);
-    fenced(&mut c, second, put(KEY, "ada").having_seen(&seen));
+    fenced(&mut c, second, put(KEY, "ada").with_context(&seen));
 
     c.end_isolation(owner);
-    let caller = c.submit(owner, put(KEY, "bob").having_seen(&seen));
+    let caller = c.submit(owner, put(KEY, "bob").with_context(&seen));
     c.run_for(15 * SECOND);
     assert!(!c.response(caller).is_written());
     assert_eq!(current(&mut c, second), ["ada"]);

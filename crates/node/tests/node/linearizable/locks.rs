@@ -16,8 +16,11 @@ pub(super) fn acquire(id: &str, lease_ms: u32, waits: bool) -> Request {
 }
 
 fn acquire_key(key: &str, id: &str, lease_ms: u32, waits: bool) -> Request {
-    let (id, name) = (id.to_owned(), id.to_uppercase());
-    let client = LockClient { id, name, lease_ms };
+    let client = LockClient {
+        id: id.to_owned(),
+        name: id.to_uppercase(),
+        lease_ms,
+    };
     write_key(key, Action::Lock(LockOperation::Acquire { client, waits }))
 }
 
@@ -107,9 +110,9 @@ fn a_rejected_release_does_not_shorten_the_lease() {
     c.run_for(4 * SECOND);
     assert_eq!(outcome(&mut c, owner, renew("a")), Done);
     busy(&mut c, owner, enqueue("b"));
-    (0..3).for_each(|at| c.free_bytes(at, 1));
+    (0..3).for_each(|at| c.set_free_bytes(at, 1));
     c.rejected(owner, release("a"));
-    (0..3).for_each(|at| c.free_bytes(at, 1 << 30));
+    (0..3).for_each(|at| c.set_free_bytes(at, 1 << 30));
     assert_eq!(busy(&mut c, owner, enqueue("b")).holder, "A");
 }
 
@@ -173,7 +176,7 @@ fn the_queue_is_bounded_and_dead_waiters_expire_together() {
     }
     c.run_in_steps(15 * SECOND, SECOND);
     token(&mut c, owner, try_lock("b"));
-    assert_says(&current(&mut c, owner)[0], r#""waiters":[]"#);
+    assert_contains(&current(&mut c, owner)[0], r#""waiters":[]"#);
 }
 
 #[test]
@@ -204,7 +207,7 @@ fn invalid_operations_change_nothing() {
             "invalid lock request",
         ),
     ] {
-        assert_says(&c.rejected(0, request), words);
+        assert_contains(&c.rejected(0, request), words);
     }
     assert_eq!(outcome(&mut c, 0, renew("a")), Done);
     for (mut c, words) in [
@@ -212,10 +215,10 @@ fn invalid_operations_change_nothing() {
         (empty(BucketKind::Set).0, "has kind set"),
         (Cluster::of(3), "is not linearizable"),
     ] {
-        assert_says(&c.rejected(0, try_lock("a")), words);
+        assert_contains(&c.rejected(0, try_lock("a")), words);
     }
     let request = try_lock("a").in_bucket("missing");
-    assert_says(&c.rejected(0, request), "bucket not found");
+    assert_contains(&c.rejected(0, request), "bucket not found");
 }
 
 /// A holder with a 20 s lease dies, while others abandon two locks per second in a table of eight.

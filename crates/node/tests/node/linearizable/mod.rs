@@ -49,7 +49,7 @@ fn stock(c: Cluster) -> (Cluster, [usize; 3]) {
     let mut c = c.with_bucket(linearizable(BucketKind::MultiValue));
     let primaries = c.primaries(KEY);
     c.store(primaries[0], put(KEY, "old"));
-    (c.rested(), primaries)
+    (c.warmed_up(), primaries)
 }
 
 /// The values that a get of [`KEY`] returns. It may need time, because a ballot may be rejected.

@@ -27,11 +27,11 @@ fn l11_a_layout_change_discards_the_round_in_flight() {
     let (mut c, [owner, second, _]) = stock(Cluster::at_rest_with_spares(3, 1, no_maintenance()));
     let caller = c.propose(owner, put(KEY, "new"));
     let late = c.take_accept(second);
-    let prepared = c.counted(owner, "BallotPrepared");
+    let prepared = c.event_count(owner, "BallotPrepared");
     c.submit(owner, layout_of(2, 0..4, &[]));
     c.settle_without(is_accept);
     assert_eq!(c.versions(second), (1, Some(2)));
-    assert!(c.counted(owner, "BallotPrepared") > prepared);
+    assert!(c.event_count(owner, "BallotPrepared") > prepared);
 
     let reply = c.reply_to_proposer(late);
     assert_matches!(
@@ -52,7 +52,7 @@ fn l11_an_exchange_merges_the_acceptor_row() {
     assert_ne!(c.acceptor(second), c.acceptor(third));
     c.start_exchanges(second, third);
     c.run_for(3 * SECOND);
-    assert_eq!(c.counted(second, "BallotPrepared"), 0);
+    assert_eq!(c.event_count(second, "BallotPrepared"), 0);
     assert_eq!(c.acceptor(second), c.acceptor(third));
 }
 
@@ -130,7 +130,7 @@ fn l12_a_corrupt_acceptor_row_is_recovered_from_the_others() {
     fenced(&mut c, owner, put(KEY, "new"));
 }
 
-/// Like [`Cluster::free_bytes`], but the node keeps its clock.
+/// Like [`Cluster::set_free_bytes`], but the node keeps its clock.
 fn fill_disk(c: &mut Cluster, at: usize) {
     let host_stats = HostStats {
         clock_ms: c.now_ms(),

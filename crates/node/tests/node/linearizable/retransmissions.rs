@@ -15,7 +15,9 @@ const STEP: Duration = Duration::from_millis(100);
 /// with this rate, and small ones overtake them. Returns the bytes of the large ones.
 fn recover(c: &mut Cluster, nodes: [usize; 2], bytes_per_second: usize) -> usize {
     let size = |e: &Envelope| e.message.encode().len();
-    let (mut link, mut sent, mut idle_at) = (VecDeque::new(), 0, c.now);
+    let mut link = VecDeque::new();
+    let mut sent = 0;
+    let mut idle_at = c.now;
     while !link.is_empty()
         || nodes
             .iter()
@@ -98,7 +100,7 @@ fn a_lost_large_log_is_resent_within_seconds_in_each_round() {
 }
 
 #[test]
-fn an_acceptor_that_cannot_vote_does_not_get_the_log_again_and_again() {
+fn the_log_is_not_repeatedly_resent_to_an_acceptor_that_cannot_vote() {
     let (mut c, [owner, second, third]) = caught_up();
     c.disconnect(third);
     c.replace_disk(second);

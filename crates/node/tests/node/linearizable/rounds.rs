@@ -24,7 +24,7 @@ fn l3_a_term_continues_if_no_other_node_has_proposed() {
     let later = c.submit(owner, put(KEY, "later"));
     c.grant_ownership();
     c.settle();
-    assert_eq!(c.counted(owner, "BallotPrepared"), 2);
+    assert_eq!(c.event_count(owner, "BallotPrepared"), 2);
     assert!(c.response(earlier).token() < c.response(later).token());
     assert_eq!(current(&mut c, owner), ["later"]);
 }
@@ -103,7 +103,7 @@ fn l5_an_owner_catches_up_again_in_each_term() {
     c.reconnect(owner);
     let caller = c.submit(owner, get(KEY));
     c.run_without(SECOND, is_exchange);
-    assert_eq!(c.shown(caller), ["new"]);
+    assert_eq!(c.returned_values(caller), ["new"]);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn l6_a_write_sees_the_earlier_writes_of_its_round() {
 #[test]
 fn l6_concurrent_puts_leave_no_siblings() {
     let (mut c, _) = stocked();
-    assert_eq!(c.winners(|at| put(KEY, &at.to_string())), 3);
+    assert_eq!(c.count_successes(|at| put(KEY, &at.to_string())), 3);
     assert_eq!(current(&mut c, 0).len(), 1);
 }
 
@@ -129,14 +129,14 @@ fn l6_concurrent_puts_leave_no_siblings() {
 fn l6_a_context_is_a_condition_that_also_fails_after_a_delete() {
     let (mut c, [owner, ..]) = stocked();
     let seen = c.call(owner, get(KEY)).context();
-    let swap = |at: usize| put(KEY, &at.to_string()).having_seen(&seen);
-    assert_eq!(c.winners(swap), 1);
-    let rejection = c.rejected(owner, delete(KEY).having_seen(&seen));
+    let swap = |at: usize| put(KEY, &at.to_string()).with_context(&seen);
+    assert_eq!(c.count_successes(swap), 1);
+    let rejection = c.rejected(owner, delete(KEY).with_context(&seen));
     assert_matches!(rejection, Rejection::ConditionFailed(_));
 
     let seen = c.call(owner, get(KEY)).context();
     c.change(owner, delete(KEY));
-    let rejection = c.rejected(owner, put(KEY, "new").having_seen(&seen));
+    let rejection = c.rejected(owner, put(KEY, "new").with_context(&seen));
     assert_matches!(rejection, Rejection::ConditionFailed(_));
 }
 
@@ -174,10 +174,10 @@ fn l7_a_get_does_not_rely_on_a_round_that_began_before_it() {
     let earlier = c.propose(owner, get(KEY));
     let later = c.submit(owner, get(KEY));
     c.finish_round();
-    assert_eq!(c.shown(earlier), ["old"]);
+    assert_eq!(c.returned_values(earlier), ["old"]);
     assert_eq!(c.response_to(later), None);
     c.finish_round();
-    assert_eq!(c.shown(later), ["old"]);
+    assert_eq!(c.returned_values(later), ["old"]);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn l7_a_get_waits_until_the_entries_in_its_view_are_merged() {
     c.finish_round();
     assert_eq!(c.response_to(caller), None);
     c.finish_round();
-    assert_eq!(c.shown(caller), ["new"]);
+    assert_eq!(c.returned_values(caller), ["new"]);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn l9_an_entry_that_only_the_owner_has_merged_stays_in_the_log() {
 }
 
 #[test]
-fn l9_logs_are_empty_at_rest() {
+fn l9_logs_are_empty_when_idle() {
     let (mut c, [owner, ..]) = stocked();
     c.store(owner, put(KEY, "new"));
     assert_eq!(c.log_entries(), 3);
@@ -259,7 +259,7 @@ fn l9_a_stalled_log_is_finished_without_any_client() {
     choose_unnoticed(&mut c, owner, third, put(KEY, "new"));
     c.disconnect(owner);
     c.run_for(10 * SECOND);
-    assert!(c.counted(third, "StalledLogResumed") > 0);
+    assert!(c.event_count(third, "StalledLogResumed") > 0);
     c.assert_live([second, third], KEY, &["new"]);
 
     c.reconnect(owner);
@@ -311,15 +311,15 @@ fn duelling_proposers_pass_their_requests_to_a_replica_that_reaches_both() {
     fenced(&mut c, second, put(KEY, "second"));
     let preempted = c.call_and_wait(owner, put(KEY, "preempted"));
     assert!(preempted.timeout().may_have_written);
-    assert_eq!(c.counted(owner, "ProposerBackedOff"), 1);
+    assert_eq!(c.event_count(owner, "ProposerBackedOff"), 1);
 
-    let prepared = c.counted(owner, "BallotPrepared");
+    let prepared = c.event_count(owner, "BallotPrepared");
     fenced(&mut c, owner, put(KEY, "passed on"));
-    assert_eq!(c.counted(owner, "BallotPrepared"), prepared);
-    assert!(c.counted(third, "BallotPrepared") > 0);
+    assert_eq!(c.event_count(owner, "BallotPrepared"), prepared);
+    assert!(c.event_count(third, "BallotPrepared") > 0);
 
     // A new connection ends the backoff.
     c.link(owner, second);
     assert_eq!(current(&mut c, owner), ["passed on"]);
-    assert!(c.counted(owner, "BallotPrepared") > prepared);
+    assert!(c.event_count(owner, "BallotPrepared") > prepared);
 }

@@ -23,7 +23,7 @@ fn proposer(c: &mut Cluster, at: usize) -> usize {
 #[test]
 fn a_fast_clock_removes_no_value() {
     let (mut c, [owner, ..]) = caught_up();
-    fenced(&mut c, owner, lasting_ttl(put(KEY, "v")));
+    fenced(&mut c, owner, with_test_ttl(put(KEY, "v")));
     for skew_ms in [90_000, 90_000, 0] {
         set_skew(&mut c, owner, skew_ms);
         for at in 0..3 {
@@ -37,7 +37,7 @@ fn a_fast_clock_removes_no_value() {
 #[test]
 fn a_client_cannot_make_a_skewed_owner_serve() {
     let (mut c, [owner, second, _]) = caught_up();
-    fenced(&mut c, owner, lasting_ttl(put(KEY, "v")));
+    fenced(&mut c, owner, with_test_ttl(put(KEY, "v")));
     set_skew(&mut c, owner, 90_000);
     let header = Header {
         is_last_resort: true,
@@ -52,7 +52,7 @@ fn a_redis_lock_has_one_winner_with_a_fast_or_slow_clock() {
     for skewed in 0..3 {
         let mut c = Cluster::at_rest_with_spares(3, 0, no_maintenance())
             .with_bucket(linearizable(BucketKind::Redis))
-            .rested();
+            .warmed_up();
         set_skew(&mut c, skewed, -90_000);
         assert_eq!(c.redis(skewed, KEY, "SET a NX EX 60"), Reply::ok());
         for skew_ms in [0, 90_000] {
@@ -65,7 +65,7 @@ fn a_redis_lock_has_one_winner_with_a_fast_or_slow_clock() {
 #[test]
 fn a_queued_request_does_not_use_a_clock_that_has_stepped() {
     let (mut c, [owner, second, _]) = caught_up();
-    c.submit(owner, lasting_ttl(put(KEY, "v")));
+    c.submit(owner, with_test_ttl(put(KEY, "v")));
     let queued = c.submit(second, get(KEY));
     c.deliver_all(is_forwarded);
     set_skew(&mut c, owner, 90_000);
@@ -75,7 +75,7 @@ fn a_queued_request_does_not_use_a_clock_that_has_stepped() {
 #[test]
 fn a_node_that_boots_with_a_fast_clock_removes_no_value() {
     let (mut c, [owner, second, _]) = caught_up();
-    fenced(&mut c, owner, lasting_ttl(put(KEY, "v")));
+    fenced(&mut c, owner, with_test_ttl(put(KEY, "v")));
     c.close_links(owner);
     c.stop_and_start(owner);
     set_skew(&mut c, owner, 90_000);
@@ -85,7 +85,7 @@ fn a_node_that_boots_with_a_fast_clock_removes_no_value() {
 }
 
 #[test]
-fn an_owner_steps_aside_at_five_seconds_and_returns_below_four() {
+fn an_owner_steps_aside_at_five_seconds_of_skew_and_returns_below_four() {
     for sign in [1, -1] {
         let (mut c, [owner, second, third]) = caught_up();
         for (skew_ms, expected) in [
@@ -101,7 +101,7 @@ fn an_owner_steps_aside_at_five_seconds_and_returns_below_four() {
 }
 
 #[test]
-fn a_node_that_is_down_still_contradicts_a_clock() {
+fn the_clock_of_a_down_node_still_counts_in_skew_detection() {
     let (mut c, [owner, second, third]) = caught_up();
     c.disconnect(third);
     set_skew(&mut c, owner, 90_000);
@@ -109,7 +109,7 @@ fn a_node_that_is_down_still_contradicts_a_clock() {
 }
 
 #[test]
-fn a_tie_moves_no_owner() {
+fn a_tied_clock_vote_does_not_move_ownership() {
     let (mut c, [owner, second, third]) =
         stock(Cluster::at_rest_with_spares(4, 0, no_maintenance()));
     for third_skew_ms in [90_000, -90_000] {

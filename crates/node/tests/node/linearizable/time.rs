@@ -20,7 +20,7 @@ fn l13_a_replica_with_a_wrong_clock_is_not_the_owner() {
 #[test]
 fn l13_an_owner_with_a_slower_clock_shows_no_value_that_has_expired() {
     let (mut c, [owner, second, _]) = empty(BucketKind::MultiValue);
-    c.store(owner, lasting_ttl(put(KEY, "lease")));
+    c.store(owner, with_test_ttl(put(KEY, "lease")));
     c.run_in_steps(TTL - SECOND, SECOND);
     assert_eq!(current(&mut c, owner), ["lease"]);
     c.set_clock_to(owner, c.now_ms() + ms(3 * SECOND));
@@ -78,7 +78,8 @@ fn l13_expiry_works_normally_once_a_clock_is_corrected() {
 fn l13_operation_ids_work_normally_once_a_clock_is_corrected() {
     let (mut c, [owner, ..]) = empty(BucketKind::Counter);
     with_fast_clock(&mut c, owner, increment(1));
-    let (high, low) = (c.now_ms() >> 16, c.now_ms() & 0xffff);
+    let high = c.now_ms() >> 16;
+    let low = c.now_ms() & 0xffff;
     let id = format!("{high:08x}-{low:04x}-7def-8123-456789abcdef");
     for is_retry in [false, true] {
         fenced(&mut c, owner, increment_with_id(1, &id, is_retry));
@@ -89,17 +90,17 @@ fn l13_operation_ids_work_normally_once_a_clock_is_corrected() {
 #[test]
 fn l13_a_value_of_any_kind_stays_expired_once_a_clock_is_corrected() {
     for (kind, write) in [
-        (BucketKind::MultiValue, lasting_ttl(put(KEY, "v"))),
-        (BucketKind::Lww, lasting_ttl(put(KEY, "v"))),
-        (BucketKind::Counter, lasting_ttl(increment(1))),
-        (BucketKind::Set, lasting_ttl(elements(&["a"], &[]))),
+        (BucketKind::MultiValue, with_test_ttl(put(KEY, "v"))),
+        (BucketKind::Lww, with_test_ttl(put(KEY, "v"))),
+        (BucketKind::Counter, with_test_ttl(increment(1))),
+        (BucketKind::Set, with_test_ttl(elements(&["a"], &[]))),
         (BucketKind::Redis, run(KEY, "SET v EX 60")),
         (BucketKind::Redis, run_all(KEY, &["HSET f v", "EXPIRE 60"])),
     ] {
         let (mut c, _) = empty(kind);
         fenced(&mut c, 0, write.clone());
         let owner = (0..3)
-            .find(|at| c.counted(*at, "BallotPrepared") > 0)
+            .find(|at| c.event_count(*at, "BallotPrepared") > 0)
             .unwrap();
         assert_eq!(with_fast_clock(&mut c, owner, get(KEY)), absent());
         c.disconnect(owner);

@@ -23,7 +23,7 @@ fn own_listing() -> ListRequest {
 }
 
 #[test]
-fn a10_the_bucket_stays_in_a_region_that_default_leaves() {
+fn a10_the_cluster_bucket_stays_in_a_region_that_the_default_keyspace_leaves() {
     let mut c = two_regions();
     assert!(call_own(&mut c, 0, put(KEY, "old")).is_written());
     alter(&mut c, &default_keyspace(), only_in(&["eu"]));
@@ -34,12 +34,14 @@ fn a10_the_bucket_stays_in_a_region_that_default_leaves() {
 }
 
 #[test]
-fn a10_the_set_cannot_be_altered() {
+fn a10_the_cluster_keyspace_cannot_be_altered() {
     let mut c = two_regions();
     let own = Keyspace::of_cluster(3).expect("a sound keyspace");
     let request = alteration(&c, &own, only_in(&["eu"]));
-    let why = c.call(0, request).why(Rejection::InvalidArgument);
-    assert_says(&why, "cannot be altered");
+    let why = c
+        .call(0, request)
+        .rejection_message(Rejection::InvalidArgument);
+    assert_contains(&why, "cannot be altered");
 }
 
 #[test]
@@ -62,7 +64,7 @@ fn a10_the_bucket_is_read_before_its_first_write_also_after_a_layout_change() {
 /// The node knows that it has lost state. But it has no vnodes of the set that it could mark as
 /// incomplete, because its table lacks the bucket.
 #[test]
-fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
+fn a10_a_node_with_a_lost_disk_does_not_report_the_bucket_as_empty() {
     let mut c = Cluster::at_rest_in(&["here"; 3], no_maintenance());
     assert!(call_own(&mut c, 0, put(KEY, "v").with(w(3))).is_written());
     c.run_for(5 * SECOND);
@@ -78,7 +80,7 @@ fn a10_a_node_with_a_lost_disk_does_not_take_the_bucket_for_empty() {
     let [read, listing] = [read, Request::List(own_listing())]
         .map(|request| c.submit_as(2, as_admin(), request.with(r(1))));
     c.run_without(SECOND, is_table);
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.returned_values(read), ["v"]);
     assert_matches!(c.rejection(listing), Rejection::Recovering(_));
 
     c.run_for(10 * SECOND);

@@ -46,8 +46,9 @@ fn as_forwarded() -> Header {
 
 /// The nodes of `eu` have a value. The nodes of `ap` join, and `default` gets this replication.
 fn joined_by_ap(to: Option<Replication>) -> Cluster {
-    let c = Cluster::with_spares(&EU_AND_AP, 3, no_maintenance());
-    let mut c = c.comparing_tables().rested();
+    let mut c = Cluster::with_spares(&EU_AND_AP, 3, no_maintenance())
+        .comparing_tables()
+        .warmed_up();
     c.store(0, put("old", "v"));
     let rest = to.map(|to| altered_layout(&c, &default_keyspace(), to));
     let join = ApplyLayoutRequest {
@@ -60,7 +61,7 @@ fn joined_by_ap(to: Option<Replication>) -> Cluster {
 }
 
 #[test]
-fn a8_a_new_region_does_not_take_the_home() {
+fn a8_a_new_region_does_not_become_the_home_region() {
     let mut c = joined_by_ap(None);
     assert_eq!(holders(&c, BUCKET, "old").len(), 6);
     assert_eq!(describe(&mut c, BUCKET).home.as_deref(), Some("eu"));
@@ -69,17 +70,17 @@ fn a8_a_new_region_does_not_take_the_home() {
 }
 
 #[test]
-fn a8_one_change_adds_a_region_and_keeps_default_out_of_it() {
+fn a8_one_change_adds_a_region_and_excludes_the_default_keyspace() {
     let mut c = joined_by_ap(Some(only_in(&["eu"])));
     c.store(3, put(KEY, "v"));
     for key in ["old", KEY] {
-        assert_eq!(holders(&c, BUCKET, key), Vec::from_iter(EU));
+        assert_eq!(holders(&c, BUCKET, key), EU.collect::<Vec<_>>());
     }
     assert_eq!(c.nodes[3].ready(), Ok(()));
 }
 
 #[test]
-fn a8_a_set_keeps_its_home_when_it_gets_an_older_region() {
+fn a8_a_keyspace_keeps_its_home_region_when_it_gains_an_older_region() {
     let (mut c, _, in_us) = with_owners();
     create(&mut c, BUCKET, "regions=us");
     let set = keyspace_of(&mut c, BUCKET);
@@ -90,7 +91,7 @@ fn a8_a_set_keeps_its_home_when_it_gets_an_older_region() {
 }
 
 #[test]
-fn a8_an_explanation_has_the_home_that_requests_use() {
+fn a8_an_explanation_shows_the_effective_home_region() {
     let explained_home = |c: &mut Cluster| {
         let (_, explanation) = c.call(0, get(KEY).explained()).explained();
         assert_eq!(explanation.keyspace, "default");
@@ -105,7 +106,7 @@ fn a8_an_explanation_has_the_home_that_requests_use() {
 }
 
 #[test]
-fn a9_an_explanation_has_the_majority_of_a_second_home() {
+fn a9_an_explanation_shows_the_quorum_of_a_second_home_region() {
     for is_moving in [false, true] {
         let (mut c, old, _) = with_owners();
         if is_moving {
@@ -148,7 +149,7 @@ fn a9_the_bootstrap_brings_earlier_writes_to_the_new_home() {
     let first = c.submit(old, insert("first"));
     c.settle_without(is_replication);
     c.wire.clear();
-    assert!(c.is_written(first) && c.has_nothing(new, KEY));
+    assert!(c.is_written(first) && c.has_no_record(new, KEY));
     alter(&mut c, &default_keyspace(), home_in_us());
     EU.for_each(|node| c.disconnect(node));
     assert_matches!(
@@ -165,7 +166,7 @@ fn a9_a_late_write_at_the_old_owner_reads_the_new_home() {
         let first = c.submit(new, insert("first"));
         c.settle_without(is_replication);
         c.wire.clear();
-        assert!(c.is_written(first) && c.has_nothing(old, KEY));
+        assert!(c.is_written(first) && c.has_no_record(old, KEY));
         let late = c.call_as(
             old,
             as_forwarded(),
@@ -191,7 +192,7 @@ fn a9_a_late_write_at_the_old_owner_waits_for_the_new_home() {
 }
 
 #[test]
-fn a9_conditional_writes_go_on_while_one_of_the_homes_is_cut_off() {
+fn a9_conditional_writes_continue_while_one_home_region_is_partitioned() {
     for (away, at) in [(EU, 3), (US, 0)] {
         let mut c = two_regions();
         begin_alter(&mut c, &default_keyspace(), home_in_us());
@@ -203,7 +204,7 @@ fn a9_conditional_writes_go_on_while_one_of_the_homes_is_cut_off() {
 }
 
 #[test]
-fn a9_local_conditions_wait_for_no_home() {
+fn a9_local_conditions_do_not_wait_for_a_home_region() {
     let (mut c, old, new) = with_owners();
     create(&mut c, BUCKET, "local_conditions=true");
     begin_alter(&mut c, &default_keyspace(), home_in_us());
@@ -221,7 +222,9 @@ fn a9_local_owners_exclude_each_other_while_their_only_region_changes() {
     begin_alter(&mut c, &set, only_in(&["us"]));
     let caller = c.submit(old, insert("v"));
     let asked = c.recipients(is_ownership_request);
-    assert!(Vec::from_iter(US).iter().all(|node| asked.contains(node)));
+    for node in US {
+        assert!(asked.contains(&node));
+    }
     c.settle();
     assert!(c.is_written(caller));
 }
@@ -238,7 +241,7 @@ fn a9_a_replica_of_the_new_home_acknowledges_through_a_relay() {
     begin_alter(&mut c, &default_keyspace(), to);
     // A single write would measure the lag between the regions, and ask for all acknowledgements.
     let insert = |at| put(&format!("new-{at}"), "v").on_condition(Condition::Absent);
-    let callers = Vec::from_iter((0..30).map(|at| c.submit(0, insert(at))));
+    let callers: Vec<_> = (0..30).map(|at| c.submit(0, insert(at))).collect();
     c.settle();
     assert!(callers.into_iter().all(|caller| c.is_written(caller)));
 }

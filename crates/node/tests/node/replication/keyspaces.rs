@@ -20,7 +20,7 @@ fn pause(c: &mut Cluster) {
 }
 
 #[test]
-fn a3_descriptions_have_the_present_replication() {
+fn a3_bucket_descriptions_show_the_current_replication() {
     let mut c = two_regions();
     create(&mut c, BUCKET, "n=2 regions=eu");
     let set = keyspace_of(&mut c, BUCKET);
@@ -34,7 +34,7 @@ fn a3_descriptions_have_the_present_replication() {
 }
 
 #[test]
-fn a3_a_change_of_a_bucket_may_repeat_only_the_present_replication() {
+fn a3_a_bucket_update_may_specify_only_the_current_replication() {
     let mut c = five_nodes();
     let created = create(&mut c, BUCKET, "n=2 keyspace=shop");
     let set = keyspace_of(&mut c, BUCKET);
@@ -44,18 +44,18 @@ fn a3_a_change_of_a_bucket_may_repeat_only_the_present_replication() {
     assert_eq!(changed.keyspace_id, created.keyspace_id);
     for words in ["n=2", "regions=here"] {
         let response = c.call(0, bucket(BUCKET, BucketAction::Set(given(words))));
-        let why = response.why(Rejection::Conflict);
-        assert_says(&why, "which has n=4 in all regions");
+        let why = response.rejection_message(Rejection::Conflict);
+        assert_contains(&why, "which has n=4 in all regions");
         let inherited = ChangeBlocker::InheritedReplication("shop".to_owned());
         assert_eq!(response.blocker(), inherited);
     }
     let moved = bucket(BUCKET, BucketAction::Set(given("keyspace=default")));
-    let why = c.call(0, moved).why(Rejection::Conflict);
-    assert_says(&why, "export it and import it");
+    let why = c.call(0, moved).rejection_message(Rejection::Conflict);
+    assert_contains(&why, "export it and import it");
 }
 
 #[test]
-fn a4_a_bucket_gets_three_copies_after_default_has_five() {
+fn a4_a_bucket_can_have_three_replicas_after_the_default_keyspace_has_five() {
     let mut c = five_nodes();
     alter(&mut c, &default_keyspace(), with_n(5));
     let three = create(&mut c, "three", "n=3");
@@ -73,7 +73,7 @@ fn a4_a_bucket_gets_three_copies_after_default_has_five() {
 }
 
 #[test]
-fn a4_a_bucket_that_names_its_replication_joins_no_set_that_is_being_altered() {
+fn a4_a_bucket_with_explicit_replication_joins_no_keyspace_being_altered() {
     let mut c = five_nodes();
     pause(&mut c);
     begin_alter(&mut c, &default_keyspace(), with_n(5));
@@ -87,7 +87,7 @@ fn a4_a_bucket_that_names_its_replication_joins_no_set_that_is_being_altered() {
 }
 
 #[test]
-fn a4_unnamed_buckets_share_a_set_if_n_regions_and_consistency_are_equal() {
+fn a4_buckets_share_an_unnamed_keyspace_if_n_regions_and_consistency_match() {
     let mut c = Cluster::of(3);
     let mut ids = Vec::new();
     for (at, words) in [
@@ -114,7 +114,7 @@ fn a4_unnamed_buckets_share_a_set_if_n_regions_and_consistency_are_equal() {
 }
 
 #[test]
-fn a4_the_buckets_of_a_named_set_change_together_and_alone() {
+fn a4_altering_a_named_keyspace_affects_exactly_its_buckets() {
     let mut c = five_nodes();
     for name in ["orders", "carts"] {
         assert_eq!(create(&mut c, name, "keyspace=shop").keyspace, "shop");
@@ -134,7 +134,7 @@ fn a4_the_buckets_of_a_named_set_change_together_and_alone() {
 }
 
 #[test]
-fn a4_a_bucket_cannot_contradict_its_named_set() {
+fn a4_a_bucket_cannot_contradict_its_named_keyspace() {
     let mut c = five_nodes();
     create(&mut c, "orders", "n=2 keyspace=shop");
     for (words, says) in [
@@ -143,16 +143,19 @@ fn a4_a_bucket_cannot_contradict_its_named_set() {
         ("consistency=linearizable", "consistency=eventual"),
     ] {
         let response = try_create(&mut c, &format!("keyspace=shop {words}"));
-        assert_says(&response.why(Rejection::Conflict), says);
+        assert_contains(&response.rejection_message(Rejection::Conflict), says);
     }
     let shop = keyspace_of(&mut c, "orders");
     begin_alter(&mut c, &shop, with_n(4));
     let response = try_create(&mut c, "keyspace=shop n=4");
-    assert_says(&response.why(Rejection::Conflict), "is being altered");
+    assert_contains(
+        &response.rejection_message(Rejection::Conflict),
+        "is being altered",
+    );
 }
 
 #[test]
-fn a4_a_name_is_used_again_without_the_alterations_of_its_earlier_set() {
+fn a4_a_reused_keyspace_name_inherits_no_alterations() {
     let mut c = five_nodes();
     let earlier = create(&mut c, BUCKET, "keyspace=shop");
     let shop = keyspace_of(&mut c, BUCKET);
@@ -164,7 +167,7 @@ fn a4_a_name_is_used_again_without_the_alterations_of_its_earlier_set() {
 }
 
 #[test]
-fn a4_names_of_sets_are_checked_and_limited() {
+fn a4_keyspace_names_are_validated_and_limited() {
     let mut c = Cluster::of(3);
     for (name, says) in [
         ("quorate.cluster", "reserved"),
@@ -173,23 +176,32 @@ fn a4_names_of_sets_are_checked_and_limited() {
         ("a/b", "only letters"),
     ] {
         let response = try_create(&mut c, &format!("keyspace={name}"));
-        assert_says(&response.why(Rejection::InvalidArgument), says);
+        assert_contains(
+            &response.rejection_message(Rejection::InvalidArgument),
+            says,
+        );
     }
     for i in 0..KEYSPACES_MAX {
         create(&mut c, &format!("b{i}"), &format!("keyspace=set-{i}"));
     }
     let response = try_create(&mut c, "keyspace=one-more");
-    assert_says(&response.why(Rejection::InvalidArgument), "limit");
+    assert_contains(
+        &response.rejection_message(Rejection::InvalidArgument),
+        "limit",
+    );
 
     // The vnodes of a set without buckets stay in memory.
     c.call_and_wait(0, bucket("b1", BucketAction::Drop))
         .bucket();
     let response = try_create(&mut c, "keyspace=one-more");
-    assert_says(&response.why(Rejection::InvalidArgument), "limit");
+    assert_contains(
+        &response.rejection_message(Rejection::InvalidArgument),
+        "limit",
+    );
 
     // The limit applies to unnamed sets too, but not to existing ones.
-    assert_says(
-        &try_create(&mut c, "n=2").why(Rejection::InvalidArgument),
+    assert_contains(
+        &try_create(&mut c, "n=2").rejection_message(Rejection::InvalidArgument),
         "limit",
     );
     for name in ["set-0", "default"] {
@@ -200,7 +212,7 @@ fn a4_names_of_sets_are_checked_and_limited() {
 
 /// The set may have been altered since the backup.
 #[test]
-fn a4_a_restore_joins_its_named_set_unless_that_has_gained_a_region() {
+fn a4_a_restore_joins_its_named_keyspace_unless_that_has_gained_a_region() {
     let mut c = two_regions();
     let shop = create(&mut c, "orders", "n=2 regions=eu keyspace=shop");
     let mut restore = |name: &str, regions: &str| {
@@ -209,14 +221,14 @@ fn a4_a_restore_joins_its_named_set_unless_that_has_gained_a_region() {
     };
     let joined = restore("carts", "eu,us").bucket();
     assert_eq!((joined.keyspace_id, joined.n), (shop.keyspace_id, 2));
-    assert_says(
-        &restore("local", "us").why(Rejection::Conflict),
+    assert_contains(
+        &restore("local", "us").rejection_message(Rejection::Conflict),
         "n=2 in eu",
     );
 }
 
 #[test]
-fn a12_a_pause_holds_an_alteration_that_copies_no_data() {
+fn a12_a_pause_also_blocks_an_alteration_that_copies_no_data() {
     let mut c = two_regions();
     pause(&mut c);
     begin_alter(&mut c, &default_keyspace(), only_in(&["eu"]));
@@ -227,7 +239,7 @@ fn a12_a_pause_holds_an_alteration_that_copies_no_data() {
 }
 
 #[test]
-fn a4_a_limited_credential_joins_named_sets_but_creates_none() {
+fn a4_a_limited_credential_joins_named_keyspaces_but_creates_none() {
     let mut c = Cluster::of(3);
     create(&mut c, "orders", "keyspace=shop");
     let mut create_limited = |name: &str, words: &str| {
@@ -238,5 +250,8 @@ fn a4_a_limited_credential_joins_named_sets_but_creates_none() {
     let joined = create_limited("cart1", "keyspace=shop").bucket();
     assert_eq!(joined.keyspace, "shop");
     let rejected = create_limited("cart2", "keyspace=mine");
-    assert_says(&rejected.why(Rejection::InvalidArgument), "limited");
+    assert_contains(
+        &rejected.rejection_message(Rejection::InvalidArgument),
+        "limited",
+    );
 }

@@ -88,7 +88,8 @@ fn keyspace_of(c: &mut Cluster, name: &str) -> Keyspace {
 
 /// The next layout, with the same nodes and this alteration.
 fn altered_layout(c: &Cluster, set: &Keyspace, to: Replication) -> ApplyLayoutRequest {
-    let (newest, set) = (c.nodes[0].layouts().newest(), set.clone());
+    let newest = c.nodes[0].layouts().newest();
+    let set = set.clone();
     ApplyLayoutRequest {
         nodes: newest.nodes().to_vec(),
         alterations: vec![ReplicationChange { keyspace: set, to }],

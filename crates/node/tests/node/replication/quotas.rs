@@ -20,10 +20,10 @@ fn restore_as(c: &mut Cluster, patterns: &str, name: &str) -> Response {
 }
 
 #[test]
-fn a_tenant_exceeds_its_share_of_sets_neither_concurrently_nor_by_drops() {
+fn concurrent_creations_and_drops_cannot_exceed_a_tenants_keyspace_quota() {
     let mut c = Cluster::of(3);
     let ask = |i: usize| c.submit_as(0, with_principals(&["t*"]), restore(&format!("t{i}")));
-    let callers = Vec::from_iter((0..3 * LIMITED_KEYSPACES_MAX).map(ask));
+    let callers: Vec<_> = (0..3 * LIMITED_KEYSPACES_MAX).map(ask).collect();
     let mut created = Vec::new();
     for caller in callers {
         if let Response::Bucket(described) = c.wait_for(caller) {
@@ -33,19 +33,19 @@ fn a_tenant_exceeds_its_share_of_sets_neither_concurrently_nor_by_drops() {
     assert_eq!(created.len(), LIMITED_KEYSPACES_MAX);
     let request = bucket(&created[0], BucketAction::Drop);
     c.call_and_wait(0, request).bucket();
-    let why = restore_as(&mut c, "t*", "t-more").why(Rejection::InvalidArgument);
-    assert_says(&why, "limit of 4 keyspaces");
+    let why = restore_as(&mut c, "t*", "t-more").rejection_message(Rejection::InvalidArgument);
+    assert_contains(&why, "limit of 4 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
 
 #[test]
-fn a_credential_for_all_buckets_leaves_a_share_of_sets() {
+fn a_credential_for_all_buckets_cannot_exhaust_the_keyspaces() {
     let mut c = Cluster::of(1);
     for i in LIMITED_KEYSPACES_MAX..KEYSPACES_MAX {
         restore_as(&mut c, "", &format!("b{i}")).bucket();
     }
-    let why = restore_as(&mut c, "", "more").why(Rejection::InvalidArgument);
-    assert_says(&why, "limit of 28 keyspaces");
+    let why = restore_as(&mut c, "", "more").rejection_message(Rejection::InvalidArgument);
+    assert_contains(&why, "limit of 28 keyspaces");
     restore_as(&mut c, "shop*", "shop").bucket();
 }
 

@@ -16,7 +16,7 @@ use crate::harness::*;
 /// The first of these nodes coordinates a strict put. Its copies for other nodes stay on the wire.
 fn put_on(c: &mut Cluster, nodes: &[usize], key: &str) -> Caller {
     let strict = Options::default().sloppy(false);
-    let caller = c.submit(nodes[0], put(key, "v").keeping_all().with(strict));
+    let caller = c.submit(nodes[0], put(key, "v").with_empty_context().with(strict));
     c.settle_without(|e| is_merge(e) && !nodes.contains(&e.to));
     caller
 }
@@ -51,12 +51,12 @@ fn a1_contexts_and_sessions_survive_an_alteration() {
 
     let added = c.fallbacks(KEY)[0];
     assert_eq!(session.call(&mut c, added, get(KEY)).values(), ["old"]);
-    c.store(added, put(KEY, "new").having_seen(&seen).with(w(5)));
+    c.store(added, put(KEY, "new").with_context(&seen).with(w(5)));
     c.assert_live(0..5, KEY, &["new"]);
 }
 
 #[test]
-fn a1_sets_with_the_same_replication_stay_apart() {
+fn a1_keyspaces_with_the_same_replication_remain_separate() {
     let mut c = five_nodes();
     let five = create(&mut c, "five", "n=5");
     c.store(0, put(KEY, "v").in_bucket("five"));
@@ -68,7 +68,7 @@ fn a1_sets_with_the_same_replication_stay_apart() {
 }
 
 #[test]
-fn a2_writes_on_a_bare_majority_survive_three_five_and_three_copies() {
+fn a2_writes_on_a_bare_majority_survive_replication_factor_changes() {
     let mut c = five_nodes();
     let three = c.replicas("first");
     store_on(&mut c, &three[1..], "first");
@@ -114,13 +114,13 @@ fn a2_a_local_write_in_a_leaving_region_reaches_the_remaining_one() {
     assert!(c.is_written(caller));
     finish(&mut c);
     for key in ["before", "during"] {
-        assert_eq!(holders(&c, BUCKET, key), Vec::from_iter(EU));
+        assert_eq!(holders(&c, BUCKET, key), EU.collect::<Vec<_>>());
         assert_eq!(c.read(3, get(key)), ["v"]);
     }
 }
 
 #[test]
-fn a2_a_linearizable_set_gets_five_copies_and_three_again() {
+fn a2_a_linearizable_keyspace_grows_to_five_replicas_and_shrinks_to_three() {
     let mut c = five_nodes().with_bucket(linearizable(BucketKind::MultiValue));
     let set = keyspace_of(&mut c, BUCKET);
     let mut token = c.call_and_wait(0, put(KEY, "initial")).token();
@@ -143,7 +143,7 @@ fn a2_a_linearizable_set_gets_five_copies_and_three_again() {
 }
 
 #[test]
-fn a2_a_linearizable_set_moves_to_another_region() {
+fn a2_a_linearizable_keyspace_moves_to_another_region() {
     let mut c = two_regions().with_bucket(linearizable(BucketKind::MultiValue));
     let set = keyspace_of(&mut c, BUCKET);
     let first = c.call_and_wait(0, put(KEY, "old")).token();
@@ -154,7 +154,7 @@ fn a2_a_linearizable_set_moves_to_another_region() {
     assert_eq!(c.response_to(caller), None);
     let second = c.wait_for(caller).token();
     finish(&mut c);
-    assert_eq!(holders(&c, BUCKET, KEY), Vec::from_iter(US));
+    assert_eq!(holders(&c, BUCKET, KEY), US.collect::<Vec<_>>());
 
     EU.for_each(|node| c.disconnect(node));
     assert_eq!(c.call_and_wait(3, get(KEY)).values(), ["new"]);
@@ -168,7 +168,7 @@ fn a2_losses_are_counted_with_the_replication_of_each_live_layout() {
     let [asked, dead @ ..] = c.primaries(KEY);
     let removal = layout_of(3, (0..5).filter(|node| !dead.contains(node)), &dead);
     begin_alter(&mut c, &default_keyspace(), with_n(5));
-    assert_says(
+    assert_contains(
         &c.rejected(asked, removal.clone()),
         "a majority of replicas is lost",
     );
@@ -178,7 +178,7 @@ fn a2_losses_are_counted_with_the_replication_of_each_live_layout() {
 }
 
 #[test]
-fn a2_the_last_region_of_a_set_retires_only_if_the_set_moves() {
+fn a2_the_last_region_of_a_keyspace_retires_only_if_the_keyspace_moves() {
     let mut c = two_regions();
     create(&mut c, BUCKET, "regions=eu");
     c.store(0, put(KEY, "v"));
@@ -186,7 +186,7 @@ fn a2_the_last_region_of_a_set_retires_only_if_the_set_moves() {
     alter(&mut c, &set, only_in(&["us"]));
     let retirement = without_us(&c);
     let rejection = c.rejected(0, Request::Apply(Box::new(retirement.clone())));
-    assert_says(&rejection, "no node in the regions of 'b'");
+    assert_contains(&rejection, "no node in the regions of 'b'");
 
     let with_move = ApplyLayoutRequest {
         nodes: retirement.nodes,
@@ -202,16 +202,16 @@ fn a2_the_last_region_of_a_set_retires_only_if_the_set_moves() {
 
 /// Otherwise no bucket could be created any more.
 #[test]
-fn a2_the_set_default_keeps_a_region_even_without_buckets() {
+fn a2_the_default_keyspace_keeps_a_region_even_without_buckets() {
     let mut c = two_regions();
     alter(&mut c, &default_keyspace(), only_in(&["us"]));
     c.call_and_wait(0, drop_bucket()).bucket();
     let retirement = Request::Apply(Box::new(without_us(&c)));
-    assert_says(&c.rejected(0, retirement), "the regions of 'default':");
+    assert_contains(&c.rejected(0, retirement), "the regions of 'default':");
 }
 
 #[test]
-fn a5_all_five_copies_are_on_the_lists() {
+fn a5_preference_lists_include_all_five_replicas() {
     let mut c = five_nodes();
     for n in [5, 3] {
         alter(&mut c, &default_keyspace(), with_n(n));
@@ -227,15 +227,17 @@ fn a6_an_alteration_keeps_the_numeric_quorums_of_all_buckets_possible() {
     create(&mut c, BUCKET, "w=5");
     for to in [with_n(2), only_in(&["eu"])] {
         let request = alteration(&c, &default_keyspace(), to);
-        let why = c.call(0, request).why(Rejection::InvalidArgument);
-        assert_says(&why, "bucket 'b' has w=5");
+        let why = c
+            .call(0, request)
+            .rejection_message(Rejection::InvalidArgument);
+        assert_contains(&why, "bucket 'b' has w=5");
         assert_eq!(c.versions(0), (1, None));
     }
     c.manage(0, BucketAction::Update(given("w=4")));
     begin_alter(&mut c, &default_keyspace(), with_n(2));
     // The old layout is still live, but the new one could not meet this quorum.
     let raise = bucket(BUCKET, BucketAction::Update(given("r=5")));
-    assert_says(&c.rejected(0, raise), "r=5");
+    assert_contains(&c.rejected(0, raise), "r=5");
 }
 
 #[test]
@@ -254,7 +256,7 @@ fn a6_an_overridden_quorum_means_all_replicas() {
 }
 
 #[test]
-fn an_unknown_set_is_not_altered() {
+fn an_unknown_keyspace_cannot_be_altered() {
     let mut c = five_nodes();
     let unknown = default_keyspace()
         .named(Some("shop"))
@@ -270,7 +272,8 @@ fn with_a_fallback_in_us() -> (Cluster, Vec<usize>, usize) {
         &["eu", "eu", "eu", "us", "us", "us", "us"],
         no_maintenance(),
     );
-    let (primaries, fallback) = (c.replicas(KEY).split_off(3), c.fallbacks(KEY)[0]);
+    let primaries = c.replicas(KEY).split_off(3);
+    let fallback = c.fallbacks(KEY)[0];
     (c, primaries, fallback)
 }
 
@@ -279,11 +282,11 @@ fn a7_a_leaving_region_stores_hints_until_its_layout_retires() {
     let (mut c, us, fallback) = with_a_fallback_in_us();
     begin_alter(&mut c, &default_keyspace(), only_in(&["eu"]));
     us[1..].iter().for_each(|node| c.disconnect(*node));
-    c.store(us[0], put(KEY, "v").keeping_all());
-    assert_eq!(c.counted(fallback, "HintStored"), 1);
+    c.store(us[0], put(KEY, "v").with_empty_context());
+    assert_eq!(c.event_count(fallback, "HintStored"), 1);
     us[1..].iter().for_each(|node| c.reconnect(*node));
     finish(&mut c);
-    assert_eq!(holders(&c, BUCKET, KEY), Vec::from_iter(EU));
+    assert_eq!(holders(&c, BUCKET, KEY), EU.collect::<Vec<_>>());
     assert_eq!(c.all_hints(), 0);
 
     EU.for_each(|node| c.disconnect(node));
@@ -298,8 +301,8 @@ fn a7_a_joining_region_stores_hints_from_the_start() {
     alter(&mut c, &default_keyspace(), only_in(&["eu"]));
     begin_alter(&mut c, &default_keyspace(), with_n(3));
     us[1..].iter().for_each(|node| c.disconnect(*node));
-    c.store(0, put(KEY, "v").keeping_all().with(w(Quorum::Each)));
-    assert_eq!(c.counted(fallback, "HintStored"), 1);
+    c.store(0, put(KEY, "v").with_empty_context().with(w(Quorum::Each)));
+    assert_eq!(c.event_count(fallback, "HintStored"), 1);
     us[1..].iter().for_each(|node| c.reconnect(*node));
     finish(&mut c);
     c.assert_live(us, KEY, &["v"]);
@@ -327,7 +330,7 @@ fn a_repair_that_outlasts_an_alteration_leaves_no_retries() {
     begin_alter(&mut c, &default_keyspace(), with_n(2));
     let first = latest_replicas(&c, &default_keyspace(), KEY)[0];
     for _ in 0..2_000 {
-        if c.counted(first, "LayoutComplete") == 0 {
+        if c.event_count(first, "LayoutComplete") == 0 {
             c.run_for(5 * MS);
         }
     }
@@ -337,8 +340,10 @@ fn a_repair_that_outlasts_an_alteration_leaves_no_retries() {
     let partition = vnode.partition.0;
     let repair = c.submit_within(first, 60_000, Request::Repair(RepairRequest { partition }));
     let is_of_repair = |e: &Envelope| {
-        let asked = e.as_maintenance().filter(|_| e.from == first);
-        matches!(asked, Some(MaintenanceRequest::Root(root)) if root.vnode == vnode)
+        let Some(MaintenanceRequest::Root(root)) = e.as_maintenance() else {
+            return false;
+        };
+        e.from == first && root.vnode == vnode
     };
     for _ in 0..200 {
         if (0..5).any(|at| c.versions(at) != (2, None)) {

@@ -34,15 +34,16 @@ pub(crate) fn layout(nodes: u64) -> Layout {
 }
 
 fn some_alteration() -> ReplicationChange {
-    let set = Keyspace::new(1, None).and_then(|set| set.named(Some("shop")));
-    let mut set = set.expect("a valid set");
-    set.salt = 1;
+    let mut keyspace = Keyspace::new(1, None)
+        .and_then(|keyspace| keyspace.named(Some("shop")))
+        .expect("a valid set");
+    keyspace.salt = 1;
     let to = Replication {
         n: 2,
         regions: Some(vec!["eu".to_owned()]),
         home: Some("eu".to_owned()),
     };
-    ReplicationChange { keyspace: set, to }
+    ReplicationChange { keyspace, to }
 }
 
 fn following(nodes: u64) -> Layout {

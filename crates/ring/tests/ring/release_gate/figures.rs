@@ -46,9 +46,15 @@ fn lead_excess(layout: &Layout) -> f64 {
 #[test]
 #[ignore = "figures, to be run optimised"]
 fn balance_and_movement() {
-    let (mut peaks, mut moves, mut loose, mut tolerant) = (vec![], vec![], vec![], vec![]);
-    let (mut lead_first, mut lead_next, mut twice) = (vec![], vec![], vec![]);
-    let (mut moved_all, mut needed_all) = (0, 0);
+    let mut peaks = vec![];
+    let mut moves = vec![];
+    let mut loose = vec![];
+    let mut tolerant = vec![];
+    let mut lead_first = vec![];
+    let mut lead_next = vec![];
+    let mut twice = vec![];
+    let mut moved_all = 0;
+    let mut needed_all = 0;
     for (list, changes) in samples(histories(4), 120) {
         let layout = first(256, 3, nodes(&list));
         let oracle = PlacementOracle::new(layout.nodes(), 256, 3);

@@ -7,7 +7,7 @@ use prometheus_client::registry::Registry;
 use quorate_client::Client;
 
 use super::http::{FrontendStats, HttpMetrics};
-use super::table::{new_registry, scraped, text_of};
+use super::table::{encode_text, new_registry, scraped};
 use super::{process, redis};
 
 /// The metrics of the HTTP API, of the Redis frontend, of the client, and of the process.
@@ -27,7 +27,8 @@ impl GatewayMetrics {
         };
         scraped!(registry, client, {
             ca_expiration_timestamp_seconds: Gauge = ca_expiry_s(&client).unwrap_or(0),
-                "Expiry time of the CA that issued the certificate, in seconds since the Unix epoch";
+                "Expiry time of the CA that issued the certificate, in seconds since the Unix \
+                 epoch";
             client_region_failovers: Counter = stats(&client).failovers,
                 "Failovers from an unavailable region";
             client_region_failbacks: Counter = stats(&client).failbacks,
@@ -41,9 +42,9 @@ impl GatewayMetrics {
         GatewayMetrics { registry, http }
     }
 
-    /// All metrics as OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
-        text_of(&self.registry)
+        encode_text(&self.registry)
     }
 }
 

@@ -14,7 +14,7 @@ const STATES: [(State, &str); 3] = [
 ];
 
 metrics! {
-    /// The states of the other nodes.
+    /// The number of peers in each gossip state.
     Members {
         gossip_members: LabelledMetric<Gauge>,
             "Peers by gossip state, including nodes outside the layout";

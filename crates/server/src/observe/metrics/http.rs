@@ -15,7 +15,7 @@ pub(crate) struct FrontendStats {
     pub(crate) redis: Arc<RedisStats>,
 }
 
-/// The classes of HTTP statuses.
+/// The HTTP status classes.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 metrics! {
@@ -27,7 +27,7 @@ metrics! {
     }
 }
 
-/// The counters of responses.
+/// HTTP response counters.
 #[derive(Debug)]
 pub(crate) struct HttpMetrics {
     by_class: Vec<Counter>,
@@ -44,8 +44,8 @@ impl HttpMetrics {
         }
     }
 
-    /// Counts a response.
-    pub(crate) fn responded(&self, status: u16) {
+    /// Counts a response by its status.
+    pub(crate) fn record_response(&self, status: u16) {
         let class = usize::from(status / 100).clamp(1, CLASSES.len());
         self.by_class[class - 1].inc();
         if status == 429 {

@@ -32,8 +32,8 @@ pub(crate) struct Operation(pub(super) usize);
 impl Operation {
     pub(crate) fn of(request: &Request) -> Self {
         let name = request.name();
-        let at = OPERATIONS.iter().position(|operation| *operation == name);
-        Operation(at.expect("every request name is listed"))
+        let index = OPERATIONS.iter().position(|operation| *operation == name);
+        Operation(index.expect("every request name is listed"))
     }
 }
 
@@ -67,7 +67,7 @@ by_variant! {
 }
 
 by_variant! {
-    /// The reasons for rejections.
+    /// The values of the `reason` label, one per [`Rejection`] variant.
     REASONS: [&str], reason(Rejection);
     Malformed => "malformed";
     BadContext => "bad_context";
@@ -98,7 +98,7 @@ by_variant! {
     NodeRemoved => "node_removed";
 }
 
-/// The name of a reason for rejections, as in the label `reason`.
+/// Returns the `reason` label of a rejection.
 pub(crate) fn reason_name(rejection: &Rejection) -> &'static str {
     REASONS[reason(rejection)]
 }

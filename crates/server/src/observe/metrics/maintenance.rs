@@ -8,7 +8,7 @@ use quorate_protocol::MaintenanceStatus;
 use super::table::{metrics, or_unknown};
 
 metrics! {
-    /// The metrics of maintenance.
+    /// Background maintenance metrics.
     Maintenance(status: &MaintenanceStatus, with_tombstones: usize) {
         exchange_rounds: Counter = status.exchange_rounds,
             "Anti-entropy requests sent to other nodes";

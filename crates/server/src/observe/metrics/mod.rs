@@ -5,7 +5,8 @@
 //! label lookups or locks. Only scrapes, and the updates once a second, take locks. Labels have few
 //! values, such as operations, nodes and regions. Bucket names and keys are never labels.
 //!
-//! A metric is one row in a table, and its field has its name. `table` has the macros.
+//! Each metric is one row in a table, and becomes a field of the same name. The macros are in
+//! `table`.
 //!
 //! `docs/reference/metrics.md` lists all metrics. A test compares it with the exported ones.
 
@@ -63,14 +64,14 @@ pub(crate) struct Metrics {
     pub(crate) health: node::Health,
     pub(crate) notify: notify::Notifications,
     pub(crate) notify_rejections: notify::Rejections,
-    /// The series of `work` for each value of their labels.
+    /// The series of `work`, looked up in advance for every label value.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
     durations: Vec<DurationHistogram>,
     rejected: Vec<Counter>,
     replica_requests: Vec<Counter>,
-    /// The nodes that had hints at the last update.
+    /// The peers that had pending hints at the last update.
     hints_of: Mutex<BTreeSet<String>>,
-    /// The pairs of regions that have exported values.
+    /// The region pairs that currently have exported series.
     region_pairs: Mutex<BTreeSet<regions::RegionPair>>,
     samples: Mutex<traffic::SampleHistory>,
     redis: Arc<RedisStats>,
@@ -134,22 +135,27 @@ impl Metrics {
         metrics
     }
 
-    /// All metrics as OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
-        table::text_of(&self.registry)
+        table::encode_text(&self.registry)
     }
 
-    /// Counts a request of an own client.
+    /// Counts a request from one of this node's clients.
     pub(crate) fn record_request(&self, request: &Request) {
         if let Request::Write(write) = request {
             self.work.put_bytes.inc_by(write.bytes() as u64);
         }
     }
 
-    /// Counts the response to an own client.
-    pub(crate) fn responded(&self, operation: Operation, took: Duration, response: &Response) {
+    /// Counts a response to one of this node's clients.
+    pub(crate) fn record_response(
+        &self,
+        operation: Operation,
+        duration: Duration,
+        response: &Response,
+    ) {
         self.requests[operation.0][labels::outcome(response)].inc();
-        self.durations[operation.0].0.count_us(took);
+        self.durations[operation.0].0.count_us(duration);
         match response {
             Response::Keys(keys) | Response::FencedKeys { keys, .. } => {
                 for key in keys {
@@ -169,12 +175,12 @@ impl Metrics {
     }
 
     /// Counts a request that was shed before it reached admission control.
-    pub(crate) fn shed_early(&self) {
+    pub(crate) fn record_early_shed(&self) {
         self.delays.requests_shed.inc();
         self.rejected[labels::reason(&Rejection::Overloaded)].inc();
     }
 
-    /// How many requests of clients were rejected because of overload, since the start.
+    /// Returns the number of client requests rejected due to overload since startup.
     pub(crate) fn rejected_as_overloaded(&self) -> u64 {
         self.rejected[labels::reason(&Rejection::Overloaded)].get()
     }
@@ -184,8 +190,8 @@ impl Metrics {
         self.replica_requests[labels::replica_request(request)].inc();
     }
 
-    /// Updates the metrics of the scheduler.
-    pub(crate) fn background_work(&self, node: &Node) {
+    /// Updates the background scheduler metrics.
+    pub(crate) fn update_background_work(&self, node: &Node) {
         self.work
             .background_share_percent
             .report(node.background_share_percent());
@@ -199,14 +205,14 @@ impl Metrics {
         }
     }
 
-    /// Updates the metrics of gossip.
-    pub(crate) fn gossip(&self, gossip: &quorate_gossip::Gossip) {
+    /// Updates the gossip metrics.
+    pub(crate) fn update_gossip(&self, gossip: &quorate_gossip::Gossip) {
         let states: Vec<_> = gossip.states().map(|(_, state)| state).collect();
         self.members.update(&states);
         self.gossip.update(&gossip.counts());
     }
 
-    /// Exports the numbers of hints for these nodes from now on, even while they are 0.
+    /// Creates the pending hint series for these peers, so that they are exported even when 0.
     pub(crate) fn add_peers<'a>(&self, peers: impl IntoIterator<Item = &'a String>) {
         for peer in peers {
             let label = [("peer", peer.clone())];
@@ -215,8 +221,8 @@ impl Metrics {
         }
     }
 
-    /// Updates the numbers of hints stored for other nodes.
-    pub(crate) fn hints(&self, pending: &[PendingHints]) {
+    /// Updates the per-peer counts of pending hints.
+    pub(crate) fn update_hints(&self, pending: &[PendingHints]) {
         let mut targets = lock(&self.hints_of);
         let before = std::mem::take(&mut *targets);
         targets.extend(pending.iter().map(|hints| hints.node.clone()));

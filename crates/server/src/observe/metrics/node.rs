@@ -11,7 +11,7 @@ use quorate_storage::Stats;
 
 use super::table::{DurationHistogram, LabelledMetric, metrics, or_unknown};
 
-/// A metric with the name of another node as its label.
+/// A gauge labelled by peer name.
 type ByPeer = Family<[(&'static str, String); 1], Gauge>;
 
 metrics! {
@@ -52,7 +52,7 @@ metrics! {
 }
 
 metrics! {
-    /// The spans of traces that this node has recorded.
+    /// Trace export counters.
     Spans {
         spans_exported: Counter, "Spans exported to the OpenTelemetry collector";
         spans_dropped: Counter,
@@ -61,7 +61,7 @@ metrics! {
 }
 
 metrics! {
-    /// The requests that took too long.
+    /// Counters of slow, shed and expired requests.
     Delays {
         slow_requests: Counter,
             "Requests exceeding slow_request_threshold, including those not logged";
@@ -110,70 +110,71 @@ pub(crate) struct NodeSample<'a> {
 
 metrics! {
     /// The state of the node and of its disk.
-    Health(now: &NodeSample<'_>) {
-        ready: Gauge = now.node.ready().is_ok(),
+    Health(sample: &NodeSample<'_>) {
+        ready: Gauge = sample.node.ready().is_ok(),
             "1 if the node is ready to serve quorum requests in its region";
-        unhealthy: Gauge = now.node.symptom().is_some(),
+        unhealthy: Gauge = sample.node.symptom().is_some(),
             "1 if the node is unhealthy (high latency, flapping or stalled disk)";
-        avoided_nodes: Gauge = now.node.avoided().len(),
+        avoided_nodes: Gauge = sample.node.avoided().len(),
             "Unhealthy nodes deprioritized as coordinators, including the local node";
-        uptime_seconds: Gauge = now.host.uptime_s,
+        uptime_seconds: Gauge = sample.host.uptime_s,
             "Node uptime";
-        layout_version: Gauge = now.layout_version,
+        layout_version: Gauge = sample.layout_version,
             "Latest known ring layout version";
-        ca_expiration_timestamp_seconds: Gauge = now.host.certificate.ca_until_s,
+        ca_expiration_timestamp_seconds: Gauge = sample.host.certificate.ca_until_s,
             "Expiry time of the CA that issued the certificate, in seconds since the Unix epoch";
-        certificate_expiration_timestamp_seconds: Gauge = now.host.certificate.until_s,
+        certificate_expiration_timestamp_seconds: Gauge = sample.host.certificate.until_s,
             "Node certificate expiry time, in seconds since the Unix epoch";
-        certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
+        certificate_renewal_timestamp_seconds: Gauge = sample.host.certificate.renew_s,
             "Node certificate renewal time, in seconds since the Unix epoch";
-        peers: Gauge = now.peers,
+        peers: Gauge = sample.peers,
             "Peers in the ring, including joining and leaving nodes";
-        peers_up: Gauge = now.peers_up,
+        peers_up: Gauge = sample.peers_up,
             "Connected peers";
-        node_connections: Gauge = now.node_connections,
+        node_connections: Gauge = sample.node_connections,
             "Open peer connections, inbound and outbound";
-        client_connections: Gauge = now.client_connections,
+        client_connections: Gauge = sample.client_connections,
             "Open native client connections";
-        records: Gauge = now.host.records,
+        records: Gauge = sample.host.records,
             "Approximate number of stored records; overwritten and deleted records count until \
              compaction";
-        disk_bytes: Gauge = now.host.disk_bytes,
+        disk_bytes: Gauge = sample.host.disk_bytes,
             "Disk space used by stored data";
-        disk_free_bytes: Gauge = or_unknown(now.host.disk_free_bytes),
+        disk_free_bytes: Gauge = or_unknown(sample.host.disk_free_bytes),
             "Free bytes on the data file system; -1 if unknown";
-        disk_reserve_bytes: Gauge = now.host.disk_reserve_bytes,
+        disk_reserve_bytes: Gauge = sample.host.disk_reserve_bytes,
             "Free disk space threshold below which new values are rejected";
-        disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
+        disk_backlog_bytes: Gauge = sample.node.disk_backlog_bytes(),
             "Bytes in the disk write queue; backpressure starts at 64 to 128 MiB";
-        disk_lag_seconds: Gauge = now.node.disk_lag().as_secs(),
+        disk_lag_seconds: Gauge = sample.node.disk_lag().as_secs(),
             "Age of the oldest commit waiting for a disk write or sync";
-        storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
+        storage_write_buffer_bytes: Gauge = sample.storage.write_buffer_bytes,
             "Memtable memory usage";
-        storage_level0_files: Gauge = now.storage.level0_files,
+        storage_level0_files: Gauge = sample.storage.level0_files,
             "Maximum L0 file count across column families; writes are throttled at 12";
-        storage_compaction_debt_bytes: Gauge = now.storage.compaction_debt_bytes,
+        storage_compaction_debt_bytes: Gauge = sample.storage.compaction_debt_bytes,
             "Estimated pending compaction bytes";
-        storage_write_stall: Gauge = now.storage.has_write_stall,
+        storage_write_stall: Gauge = sample.storage.has_write_stall,
             "1 if RocksDB is stalling writes because of a flush or compaction backlog";
-        storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
+        storage_block_cache_bytes: Gauge = sample.storage.block_cache_bytes,
             "Block cache memory usage";
-        record_cache_bytes: Gauge = now.node.record_cache_stats().bytes,
+        record_cache_bytes: Gauge = sample.node.record_cache_stats().bytes,
             "Estimated memory usage of the cache of large collections";
-        record_cache_hits: Counter = now.node.record_cache_stats().hits,
+        record_cache_hits: Counter = sample.node.record_cache_stats().hits,
             "Large collections found in the record cache";
-        record_cache_misses: Counter = now.node.record_cache_stats().misses,
+        record_cache_misses: Counter = sample.node.record_cache_stats().misses,
             "Large collections loaded from their snapshots";
-        record_cache_indexed_operations: Counter = now.node.record_cache_stats().indexed_operations,
+        record_cache_indexed_operations: Counter =
+            sample.node.record_cache_stats().indexed_operations,
             "Operations on large collections that used an index";
         record_cache_unindexed_operations: Counter =
-            now.node.record_cache_stats().unindexed_operations,
+            sample.node.record_cache_stats().unindexed_operations,
             "Operations on large collections that could not use an index";
-        storage_reads_slow: Gauge = now.node.storage().is_slow(),
+        storage_reads_slow: Gauge = sample.node.storage().is_slow(),
             "1 if prefetching is active because of slow disk reads";
-        requests_parked: Gauge = now.node.parked(),
+        requests_parked: Gauge = sample.node.parked(),
             "Requests waiting for a disk prefetch";
-        failed_colocated_nodes: Gauge = now.host.failed_colocated_nodes.len(),
+        failed_colocated_nodes: Gauge = sample.host.failed_colocated_nodes.len(),
             "Failed nodes in this process; see `quorate status` for details";
     }
 }

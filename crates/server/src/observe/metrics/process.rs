@@ -1,4 +1,4 @@
-//! The metrics of the process and of the storage engine. Each scrape reads them.
+//! Process and storage engine metrics, which are read at scrape time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -14,9 +14,9 @@ use quorate_protocol::{RedisRejection, RedisTraffic};
 use super::table::scraped;
 use super::traffic::SECONDS;
 
-/// The status names a rejection for so many seconds after it last occurred.
+/// How long the status reports a kind of rejection after its last occurrence, in seconds.
 const REJECTION_AGE_S_MAX: u64 = 3_600;
-/// The status names at most so many kinds of rejections, the most frequent ones.
+/// The maximum number of rejection kinds in the status. The most frequent ones are kept.
 const REJECTIONS_MAX: usize = 20;
 
 pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
@@ -42,7 +42,7 @@ struct CommandCounters(Arc<RedisStats>);
 
 impl EncodeMetric for CommandCounters {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        // This one is always there, so that queries find the metric on an idle node.
+        // Always export this series, so that queries find the metric on an idle node.
         let mut counts = BTreeMap::from([(("unknown", Outcome::Unsupported), 0)]);
         let counted = self.0.commands().into_iter();
         counts.extend(counted.map(|c| ((c.name, c.outcome), c.count)));
@@ -64,22 +64,24 @@ impl EncodeMetric for CommandCounters {
 pub(super) struct SampleHistory {
     /// The number of samples so far.
     second: u64,
-    /// All commands and the rejected ones, at the latest samples, the oldest first.
+    /// The total and rejected command counts of the latest samples, oldest first.
     latest: VecDeque<(u64, u64)>,
     /// The count of each kind of rejection, and the second in which it last grew.
     rejections: BTreeMap<(&'static str, Outcome), (u64, u64)>,
 }
 
 impl SampleHistory {
-    /// Takes a sample, and returns what the status shows. Call this once a second.
+    /// Takes a sample, and returns the Redis traffic for the node status. Call this once a second.
     pub(super) fn take(&mut self, stats: &RedisStats) -> RedisTraffic {
         self.second += 1;
-        let (mut commands, mut rejected, mut rejections) = (0, 0, Vec::new());
+        let mut commands = 0;
+        let mut rejected = 0;
+        let mut rejections = Vec::new();
         for counted in stats.commands() {
             commands += counted.count;
             if counted.outcome.is_rejection() {
                 rejected += counted.count;
-                rejections.extend(self.if_recent(counted));
+                rejections.extend(self.recent_rejection(counted));
             }
         }
         rejections.sort_by_key(|rejection| Reverse(rejection.count));
@@ -96,13 +98,16 @@ impl SampleHistory {
         }
     }
 
-    fn if_recent(&mut self, counted: CommandCount) -> Option<RedisRejection> {
+    /// Records the count of a kind of rejection, and returns its status entry if it occurred
+    /// recently.
+    fn recent_rejection(&mut self, counted: CommandCount) -> Option<RedisRejection> {
         let kind = (counted.name, counted.outcome);
-        let (count, grew) = self.rejections.entry(kind).or_default();
+        let (count, last_seen_s) = self.rejections.entry(kind).or_default();
         if *count < counted.count {
-            (*count, *grew) = (counted.count, self.second);
+            *count = counted.count;
+            *last_seen_s = self.second;
         }
-        let ago_s = self.second - *grew;
+        let ago_s = self.second - *last_seen_s;
         (ago_s < REJECTION_AGE_S_MAX).then(|| RedisRejection {
             command: counted.name.to_owned(),
             outcome: counted.outcome.name().to_owned(),
@@ -117,8 +122,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_status_names_a_rejection_for_an_hour() {
-        let (stats, mut samples) = (RedisStats::default(), SampleHistory::default());
+    fn status_reports_a_rejection_for_an_hour() {
+        let stats = RedisStats::default();
+        let mut samples = SampleHistory::default();
         samples.take(&stats);
         stats.count("get", Outcome::Ok);
         stats.count("get", Outcome::Invalid);
@@ -128,8 +134,10 @@ mod tests {
             (now.commands, now.rejected, now.rejections.len()),
             (3, 1, 1)
         );
-        let later = (1..REJECTION_AGE_S_MAX).map(|_| samples.take(&stats));
-        let later = later.last().unwrap();
+        let later = (1..REJECTION_AGE_S_MAX)
+            .map(|_| samples.take(&stats))
+            .last()
+            .unwrap();
         assert_eq!((later.commands, later.rejected), (0, 0));
         assert_eq!(later.rejections[0].ago_s, REJECTION_AGE_S_MAX - 1);
         assert_eq!(samples.take(&stats).rejections, []);

@@ -1,4 +1,4 @@
-//! The metrics of the links to other regions.
+//! Cross-region link metrics.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
@@ -38,16 +38,16 @@ fn pair(from: &str, to: &str) -> RegionPair {
 }
 
 impl Metrics {
-    /// Updates the metrics of the links to other regions.
-    pub(crate) fn regions(&self, links: &[RegionLink]) {
+    /// Updates the cross-region link metrics, and removes the series of links that no longer exist.
+    pub(crate) fn update_regions(&self, links: &[RegionLink]) {
         let all = &self.regions;
-        let now: BTreeSet<RegionPair> = links.iter().map(|l| pair(&l.from, &l.to)).collect();
+        let current: BTreeSet<RegionPair> = links.iter().map(|l| pair(&l.from, &l.to)).collect();
         let mut pairs = lock(&self.region_pairs);
-        for gone in pairs.difference(&now) {
-            all.region_reachable.remove(gone);
-            all.region_round_trip_seconds.remove(gone);
-            all.region_replication_lag_seconds.remove(gone);
-            all.region_sent_bytes.remove(gone);
+        for stale in pairs.difference(&current) {
+            all.region_reachable.remove(stale);
+            all.region_round_trip_seconds.remove(stale);
+            all.region_replication_lag_seconds.remove(stale);
+            all.region_sent_bytes.remove(stale);
         }
         for link in links {
             let pair = pair(&link.from, &link.to);
@@ -67,11 +67,11 @@ impl Metrics {
             reachable.set(i64::from(link.unreachable_s.is_none()));
             all.region_sent_bytes.get_or_create(&pair).inc_by(0);
         }
-        *pairs = now;
+        *pairs = current;
     }
 
     /// Counts bytes that were sent from this node's region to another.
-    pub(crate) fn sent_to_region(&self, from: &str, to: &str, bytes: u64) {
+    pub(crate) fn record_region_bytes(&self, from: &str, to: &str, bytes: u64) {
         let sent = &self.regions.region_sent_bytes;
         sent.get_or_create(&pair(from, to)).inc_by(bytes);
     }

@@ -1,4 +1,4 @@
-//! Defines metrics by tables, and encodes them for a scrape.
+//! Macros that define metrics as tables, and the encoding of metrics for a scrape.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub(super) const MICRO: f64 = 1e-6;
 pub(super) type LabelledMetric<M, const N: usize = 1> =
     Family<[(&'static str, &'static str); N], M>;
 
-/// Defines a group of metrics from one row for each: its name, its type and its help text. Each row
-/// becomes a field, and `register` registers them in their order.
+/// Defines a group of metrics, with one row per metric: name, type and help text. Each row becomes
+/// a field, and `register` registers them in order.
 ///
 /// If the group names a source, `update` sets each metric to the expression in its row.
 macro_rules! metrics {
@@ -59,8 +59,8 @@ macro_rules! metrics {
     };
 }
 
-/// Registers metrics that each scrape reads. A row has the name, the variant of [`MetricValue`],
-/// the value and the help text. The values may use one `source`, which is an `&Arc`.
+/// Registers metrics that are evaluated at scrape time. A row has the name, the [`MetricValue`]
+/// variant, the value and the help text. The values may use one `source`, which is an `&Arc`.
 macro_rules! scraped {
     ($registry:ident, $source:ident, {
         $($name:ident: $kind:ident = $value:expr, $help:literal;)*
@@ -97,7 +97,7 @@ macro_rules! by_variant {
 
 pub(super) use {by_variant, metrics, scraped};
 
-/// A registry that has only the release.
+/// Creates a registry that contains only the build information.
 pub(super) fn new_registry() -> Registry {
     let mut registry = Registry::with_prefix("quorate");
     let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
@@ -105,8 +105,8 @@ pub(super) fn new_registry() -> Registry {
     registry
 }
 
-/// All metrics as OpenMetrics text.
-pub(super) fn text_of(registry: &Registry) -> String {
+/// Encodes all metrics as OpenMetrics text.
+pub(super) fn encode_text(registry: &Registry) -> String {
     let mut out = String::with_capacity(32 * 1024);
     text::encode(&mut out, registry).expect("writing to memory succeeds");
     out
@@ -118,11 +118,13 @@ pub(super) fn by_label<M: Clone + Default>(
     label: &'static str,
     values: &[&'static str],
 ) -> Vec<M> {
-    let metric = |value: &&'static str| family.get_or_create_owned(&[(label, *value)]);
-    values.iter().map(metric).collect()
+    values
+        .iter()
+        .map(|value| family.get_or_create_owned(&[(label, *value)]))
+        .collect()
 }
 
-/// Sets a metric to a number that another component keeps.
+/// Sets a metric to a value that another component maintains.
 pub(crate) trait SetMetric {
     fn report(&self, number: impl TryInto<i64>);
 }
@@ -140,7 +142,7 @@ impl SetMetric for Counter {
     }
 }
 
-/// -1 stands for an unknown number. Only `i128` holds it and every `u64`.
+/// Maps `None` to -1, for "unknown". Returns `i128`, which holds both -1 and every `u64`.
 pub(super) fn or_unknown(number: Option<u64>) -> i128 {
     number.map_or(-1, i128::from)
 }
@@ -151,7 +153,7 @@ pub(super) enum MetricValue {
     Gauge(i64),
 }
 
-/// A metric whose value a function determines at each scrape. The function must always return the
+/// A metric that calls a function for its value at each scrape. The function must always return the
 /// same variant.
 pub(super) struct CallbackMetric<F>(pub(super) F);
 
@@ -207,7 +209,7 @@ impl EncodeMetric for DurationHistogram {
     }
 }
 
-/// A distribution of the storage engine, multiplied by a factor.
+/// A storage engine histogram: the counters, an accessor for the distribution, and a scale factor.
 pub(super) struct StorageHistogram(
     pub(super) Arc<Counters>,
     pub(super) fn(&Counters) -> &Distribution,

@@ -7,17 +7,18 @@ use quorate_protocol::{RedisTraffic, TrafficStats};
 use super::labels::{OPERATIONS, OUTCOMES};
 use super::{Metrics, lock};
 
-/// The operations of clients on keys.
+/// The client operations that count as reads and as writes, and the outcomes that count as
+/// failures.
 const READS: [&str; 2] = ["get", "list"];
 const WRITES: [&str; 6] = ["put", "delete", "change", "expire", "lock", "batch"];
 const FAILURES: [&str; 2] = ["rejected", "quorum_timeout"];
 
-/// How many seconds the recent numbers cover, with one sample for each second.
+/// The length of the sliding window in seconds, with one sample per second.
 pub(super) const SECONDS: usize = 10;
-/// How many minutes the node remembers.
+/// The length of the per-minute history.
 const MINUTES: usize = 60;
 
-/// The totals since the start of the node, at some moment.
+/// A snapshot of the cumulative request counters.
 #[derive(Clone, Debug, Default)]
 struct TrafficSample {
     reads: u64,
@@ -30,11 +31,14 @@ struct TrafficSample {
 impl TrafficSample {
     /// The node's activity since an earlier sample.
     fn since(&self, before: &TrafficSample) -> TrafficSample {
-        let durations = self.durations.iter().enumerate();
-        let durations = durations.map(|(at, (bound, count))| {
-            let before = before.durations.get(at).map_or(0, |(_, count)| *count);
-            (*bound, count - before)
-        });
+        let durations = self
+            .durations
+            .iter()
+            .enumerate()
+            .map(|(index, (bound, count))| {
+                let before = before.durations.get(index).map_or(0, |(_, count)| *count);
+                (*bound, count - before)
+            });
         TrafficSample {
             reads: self.reads - before.reads,
             writes: self.writes - before.writes,
@@ -49,7 +53,7 @@ impl TrafficSample {
 pub(super) struct SampleHistory {
     /// The latest samples, the oldest first.
     latest: VecDeque<TrafficSample>,
-    /// How many samples the current minute has, and the last one before it.
+    /// The number of samples in the current minute, and the last sample of the previous minute.
     minute: (usize, TrafficSample),
     /// The requests and the p99 in microseconds of each full minute, the oldest first.
     minutes: VecDeque<(u64, u64)>,
@@ -74,7 +78,8 @@ impl SampleHistory {
     }
 
     fn traffic(&self) -> TrafficStats {
-        let (first, last) = (&self.latest[0], &self.latest[self.latest.len() - 1]);
+        let first = &self.latest[0];
+        let last = &self.latest[self.latest.len() - 1];
         let recent = last.since(first);
         TrafficStats {
             seconds: self.latest.len() as u64 - 1,
@@ -94,71 +99,79 @@ impl SampleHistory {
 }
 
 impl Metrics {
-    /// Takes a sample. Returns what the node has done in the last ten seconds and in the last hour,
-    /// without the slow requests. Call this once a second.
+    /// Takes a sample, and returns the traffic statistics for the last ten seconds and the last
+    /// hour. The list of slow requests is left empty. Call this once a second.
     pub(crate) fn recent_traffic(&self) -> TrafficStats {
         let mut samples = lock(&self.samples);
         samples.push(self.sample());
         samples.traffic()
     }
 
-    /// The same for the commands of Redis clients.
+    /// Like [`Self::recent_traffic`], for Redis commands.
     pub(crate) fn recent_redis_traffic(&self) -> RedisTraffic {
         let mut samples = lock(&self.redis_samples);
         samples.take(&self.redis)
     }
 
     fn sample(&self) -> TrafficSample {
-        let (reads, writes) = (places(&READS, &OPERATIONS), places(&WRITES, &OPERATIONS));
-        let failures = places(&FAILURES, &OUTCOMES);
-        let responded = |operations: &[usize]| -> u64 {
-            let counters = operations.iter().flat_map(|at| &self.requests[*at]);
+        let reads = indices_of(&READS, &OPERATIONS);
+        let writes = indices_of(&WRITES, &OPERATIONS);
+        let failures = indices_of(&FAILURES, &OUTCOMES);
+        let count_responses = |operations: &[usize]| -> u64 {
+            let counters = operations.iter().flat_map(|index| &self.requests[*index]);
             counters.map(|counter| counter.get()).sum()
         };
-        let all = || reads.iter().chain(&writes);
+        let operations_on_keys = || reads.iter().chain(&writes);
         let mut durations: Vec<(u64, u64)> = Vec::new();
-        for operation in all() {
-            for (at, (bound, count)) in self.durations[*operation].0.buckets().enumerate() {
-                if at == durations.len() {
+        for operation in operations_on_keys() {
+            for (index, (bound, count)) in self.durations[*operation].0.buckets().enumerate() {
+                if index == durations.len() {
                     // The last bucket has no bound.
                     let bound = bound.or(durations.last().map(|last| last.0));
                     durations.push((bound.unwrap_or(0), 0));
                 }
-                durations[at].1 += count;
+                durations[index].1 += count;
             }
         }
-        let failed = all().flat_map(|operation| {
+        let failed = operations_on_keys().flat_map(|operation| {
             let outcomes = &self.requests[*operation];
-            failures.iter().map(|at| outcomes[*at].get())
+            failures.iter().map(|index| outcomes[*index].get())
         });
         TrafficSample {
-            reads: responded(&reads),
-            writes: responded(&writes),
+            reads: count_responses(&reads),
+            writes: count_responses(&writes),
             failed: failed.sum(),
             durations,
         }
     }
 }
 
-/// The places of these names in the list of all names.
-fn places(names: &[&str], all: &[&str]) -> Vec<usize> {
-    let place = |name| all.iter().position(|other| other == name);
-    let places = names.iter().map(place);
-    places.map(|at| at.expect("a known name")).collect()
+/// Returns the index of each of `names` in `all`.
+fn indices_of(names: &[&str], all: &[&str]) -> Vec<usize> {
+    names
+        .iter()
+        .map(|name| {
+            all.iter()
+                .position(|other| other == name)
+                .expect("a known name")
+        })
+        .collect()
 }
 
-/// Estimates a quantile: numbers within a bucket are taken to be spread evenly.
-fn quantile(buckets: &[(u64, u64)], part: f64) -> u64 {
+/// Estimates a quantile by linear interpolation within its histogram bucket.
+fn quantile(buckets: &[(u64, u64)], fraction: f64) -> u64 {
     let total: u64 = buckets.iter().map(|(_, count)| count).sum();
-    let wanted = part * total as f64;
-    let (mut below, mut lower) = (0.0, 0);
+    let wanted = fraction * total as f64;
+    let mut below = 0.0;
+    let mut lower = 0;
     for (upper, count) in buckets {
-        let with = below + *count as f64;
-        if *count > 0 && with >= wanted {
+        let cumulative = below + *count as f64;
+        if *count > 0 && cumulative >= wanted {
             let within = (wanted - below) / *count as f64;
             return lower + ((upper - lower) as f64 * within) as u64;
         }
-        (below, lower) = (with, *upper);
+        below = cumulative;
+        lower = *upper;
     }
     0
 }
@@ -168,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_hour_is_remembered_by_minute() {
+    fn history_keeps_one_hour_of_per_minute_totals() {
         let mut samples = SampleHistory::default();
         let total = |reads| TrafficSample {
             reads,

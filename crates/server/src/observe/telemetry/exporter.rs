@@ -1,37 +1,34 @@
-//! Sends spans and metrics to the collector, on a thread of its own.
+//! Sends spans to the OpenTelemetry collector from a dedicated thread.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
 use serde_json::Value;
 
+use super::otlp;
 use super::span::Span;
-use super::{open_metrics, otlp};
 use crate::observe::metrics::Metrics;
 
-/// The maximum number of spans that wait for the exporter. They take a few megabytes.
+/// The capacity of the span queue. A full queue takes a few megabytes.
 const QUEUE_MAX: usize = 8192;
 
 /// The maximum number of spans in one request.
 const BATCH_MAX: usize = 512;
 
-/// How long a span waits for others, so that they share a request.
+/// How long the exporter waits for more spans to fill a batch.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
-/// How often the metrics are sent.
-const METRICS_INTERVAL: Duration = Duration::from_secs(15);
-
-/// The time limit of a request to the collector.
+/// The timeout for requests to the collector.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The pauses before a failed request is sent again.
+/// The backoff before each retry of a failed request.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(2)];
 
-/// The sending side of the queue of spans.
+/// The sending side of the span queue.
 pub(super) struct SpanQueue {
     sender: SyncSender<Span>,
     dropped: Counter,
@@ -56,10 +53,9 @@ impl SpanQueue {
     }
 }
 
-/// The thread that sends spans and metrics. It ends once the [`SpanQueue`] is dropped and
-/// everything is sent.
+/// A handle to the exporter thread, which exits once the [`SpanQueue`] is dropped and drained.
 pub(crate) struct Exporter {
-    /// Receives nothing. It is disconnected when the thread ends.
+    /// Never receives a message, but disconnects when the thread exits.
     ended: Receiver<()>,
 }
 
@@ -73,22 +69,17 @@ impl Exporter {
     ) -> io::Result<(SpanQueue, Exporter)> {
         let (queue, spans) = SpanQueue::new(QUEUE_MAX, metrics.spans.spans_dropped.clone());
         let config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIME_MAX));
-        let agent: ureq::Agent = config.build().into();
-        let signal = |name| Signal {
-            name,
-            node: node.to_owned(),
-            url: format!("{endpoint}/v1/{name}"),
-            agent: agent.clone(),
-            is_failing: false,
-        };
         let (running, ended) = channel();
         let worker = Worker {
-            trace_signal: signal("traces"),
-            metric_signal: signal("metrics"),
+            collector: Collector {
+                node: node.to_owned(),
+                url: format!("{endpoint}/v1/traces"),
+                agent: config.build().into(),
+                is_failing: false,
+            },
             resource,
             metrics,
             spans,
-            began: SystemTime::now(),
             _running: running,
         };
         thread::Builder::new()
@@ -97,36 +88,30 @@ impl Exporter {
         Ok((queue, Exporter { ended }))
     }
 
-    /// Waits until everything is sent, but no longer than this. The [`SpanQueue`] must have been
+    /// Waits up to `timeout` for the remaining spans to be sent. The [`SpanQueue`] must have been
     /// dropped.
-    pub(crate) fn finish(self, within: Duration) {
-        // Both results are an error: the thread has ended, or the time is over.
-        let _ = self.ended.recv_timeout(within);
+    pub(crate) fn finish(self, timeout: Duration) {
+        // This always returns an error: either the thread exited or the timeout expired.
+        let _ = self.ended.recv_timeout(timeout);
     }
 }
 
-/// The state of the thread.
+/// The state of the exporter thread.
 struct Worker {
-    trace_signal: Signal,
-    metric_signal: Signal,
-    /// Describes the node, in OTLP.
+    collector: Collector,
+    /// The OTLP resource that describes this node.
     resource: Value,
     metrics: Arc<Metrics>,
     spans: Receiver<Span>,
-    /// When the metrics began to count.
-    began: SystemTime,
     _running: Sender<()>,
 }
 
 impl Worker {
     fn run(mut self) {
-        let mut metrics_due = Instant::now();
         loop {
-            let (batch, is_open) = self.next_batch(metrics_due);
+            let (batch, is_open) = self.next_batch();
             if !batch.is_empty() {
-                let is_sent = self
-                    .trace_signal
-                    .send(&otlp::traces(&self.resource, &batch));
+                let is_sent = self.collector.send(&otlp::traces(&self.resource, &batch));
                 let counters = &self.metrics.spans;
                 let counter = if is_sent {
                     &counters.spans_exported
@@ -135,32 +120,24 @@ impl Worker {
                 };
                 counter.inc_by(batch.len() as u64);
             }
-            if !is_open || Instant::now() >= metrics_due {
-                let text = self.metrics.text();
-                let metrics = open_metrics::to_otlp(&text, self.began, SystemTime::now());
-                self.metric_signal
-                    .send(&otlp::metrics(&self.resource, &metrics));
-                metrics_due = Instant::now() + METRICS_INTERVAL;
-            }
             if !is_open {
                 return;
             }
         }
     }
 
-    /// Collects spans until the batch is full, or its first span has waited for [`BATCH_DELAY`], or
-    /// `until`. Also returns whether more spans may follow.
-    fn next_batch(&self, mut until: Instant) -> (Vec<Span>, bool) {
-        let mut batch = Vec::new();
+    /// Waits for a span, and collects more until the batch is full or [`BATCH_DELAY`] has passed.
+    /// Also returns whether more spans may follow.
+    fn next_batch(&self) -> (Vec<Span>, bool) {
+        let Ok(first) = self.spans.recv() else {
+            return (Vec::new(), false);
+        };
+        let deadline = Instant::now() + BATCH_DELAY;
+        let mut batch = vec![first];
         while batch.len() < BATCH_MAX {
-            let left = until.saturating_duration_since(Instant::now());
-            match self.spans.recv_timeout(left) {
-                Ok(span) => {
-                    if batch.is_empty() {
-                        until = until.min(Instant::now() + BATCH_DELAY);
-                    }
-                    batch.push(span);
-                }
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.spans.recv_timeout(remaining) {
+                Ok(span) => batch.push(span),
                 Err(RecvTimeoutError::Timeout) => break,
                 Err(RecvTimeoutError::Disconnected) => return (batch, false),
             }
@@ -169,9 +146,8 @@ impl Worker {
     }
 }
 
-/// One kind of data that the collector may accept. Some accept traces and no metrics.
-struct Signal {
-    name: &'static str,
+/// An HTTP client for the collector's trace endpoint.
+struct Collector {
     node: String,
     url: String,
     agent: ureq::Agent,
@@ -179,10 +155,10 @@ struct Signal {
     is_failing: bool,
 }
 
-impl Signal {
-    /// Sends a request, and returns whether the collector accepted it. A request that fails is
-    /// sent again a few times, unless the one before it has failed too. The log shows only when
-    /// failures begin and end.
+impl Collector {
+    /// Sends a request, and returns whether the collector accepted it. Transient errors are
+    /// retried, unless the previous request also failed. Only changes between success and failure
+    /// are logged.
     fn send(&mut self, body: &Value) -> bool {
         let body = body.to_string();
         let mut result = self.post(&body);
@@ -193,19 +169,17 @@ impl Signal {
             thread::sleep(delay);
             result = self.post(&body);
         }
-        let Signal {
-            name, node, url, ..
-        } = &*self;
+        let Collector { node, url, .. } = &*self;
         match &result {
             Err(error) if !self.is_failing => {
-                tracing::warn!(node, url, %error, "failed to export {name} to OpenTelemetry \
+                tracing::warn!(node, url, %error, "failed to export traces to OpenTelemetry \
                     collector; dropping data");
             }
             Ok(()) if self.is_failing => {
                 tracing::info!(
                     node,
                     url,
-                    "resumed exporting {name} to OpenTelemetry collector"
+                    "resumed exporting traces to OpenTelemetry collector"
                 );
             }
             _ => {}
@@ -217,12 +191,12 @@ impl Signal {
     fn post(&self, body: &str) -> Result<(), ureq::Error> {
         let request = self.agent.post(&self.url).content_type("application/json");
         let mut response = request.send(body)?;
-        // The connection is used again only if the response was read.
+        // The connection can only be reused after the response body is read.
         response.body_mut().read_to_vec().map(drop)
     }
 }
 
-/// Whether the same request may succeed later. The specification of OTLP lists these statuses.
+/// Whether a retry may succeed. The OTLP specification lists these status codes as retryable.
 fn is_transient(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::StatusCode(status) => matches!(status, 429 | 502 | 503 | 504),

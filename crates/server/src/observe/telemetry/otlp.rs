@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use super::span::Span;
 
-/// `STATUS_CODE_ERROR`
+/// OTLP's `STATUS_CODE_ERROR`.
 const STATUS_ERROR: u8 = 2;
 
-/// Describes the node that sends spans and metrics.
+/// Encodes the OTLP resource that identifies a node as the source of spans.
 pub(super) fn resource(cluster: ClusterId, node: &NodeSpec) -> Value {
     let instance = format!("{cluster}-{}", node.id.0);
-    let about = [
+    let pairs = [
         ("service.name", "quorate"),
         ("service.version", env!("CARGO_PKG_VERSION")),
         ("service.instance.id", &instance),
@@ -24,7 +24,7 @@ pub(super) fn resource(cluster: ClusterId, node: &NodeSpec) -> Value {
         ("quorate.region", &node.region),
         ("quorate.zone", &node.zone),
     ];
-    json!({ "attributes": attributes(about) })
+    json!({ "attributes": attributes(pairs) })
 }
 
 /// The body of a request to `/v1/traces`.
@@ -34,16 +34,6 @@ pub(super) fn traces(resource: &Value, spans: &[Span]) -> Value {
         "resourceSpans": [{
             "resource": resource,
             "scopeSpans": [{ "scope": { "name": "quorate" }, "spans": spans }],
-        }]
-    })
-}
-
-/// The body of a request to `/v1/metrics`.
-pub(super) fn metrics(resource: &Value, metrics: &[Value]) -> Value {
-    json!({
-        "resourceMetrics": [{
-            "resource": resource,
-            "scopeMetrics": [{ "scope": { "name": "quorate" }, "metrics": metrics }],
         }]
     })
 }
@@ -68,14 +58,14 @@ fn span(span: &Span) -> Value {
     encoded
 }
 
-pub(super) fn attributes<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Value {
-    let pairs = pairs.into_iter();
+fn attributes<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Value {
     pairs
+        .into_iter()
         .map(|(key, value)| json!({ "key": key, "value": { "stringValue": value } }))
         .collect()
 }
 
-pub(super) fn unix_ns(time: SystemTime) -> String {
+fn unix_ns(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_nanos().to_string()
 }

@@ -7,9 +7,9 @@ use crate::observe::metrics::reason_name;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SpanOutcome {
-    /// The response, in a few words. The log uses the same words.
+    /// A short description of the response, which is also used in the log.
     pub(super) what: &'static str,
-    /// Why the request was rejected, as in the metrics.
+    /// The rejection's `reason` label, as in the metrics.
     pub(super) reason: Option<&'static str>,
     pub(super) is_error: bool,
 }
@@ -22,35 +22,35 @@ impl SpanOutcome {
     /// No response arrived in time.
     pub(super) const UNANSWERED: Self = SpanOutcome::new("no response", true);
 
-    const fn new(what: &'static str, is_error: bool) -> Self {
+    const fn new(label: &'static str, is_error: bool) -> Self {
         SpanOutcome {
-            what,
+            what: label,
             reason: None,
             is_error,
         }
     }
 
     pub(super) fn of_response(response: &Response) -> Self {
-        let what = response.name();
+        let label = response.name();
         match response {
-            Response::Rejected(rejection) => SpanOutcome::rejected(what, rejection),
-            _ => SpanOutcome::new(what, matches!(response, Response::QuorumTimeout(_))),
+            Response::Rejected(rejection) => SpanOutcome::rejected(label, rejection),
+            _ => SpanOutcome::new(label, matches!(response, Response::QuorumTimeout(_))),
         }
     }
 
     pub(super) fn of_reply(reply: &ReplicaReply) -> Self {
-        let what = reply_label(reply);
+        let label = reply_label(reply);
         match reply {
-            ReplicaReply::Rejected(rejection) => SpanOutcome::rejected(what, rejection),
-            _ => SpanOutcome::new(what, false),
+            ReplicaReply::Rejected(rejection) => SpanOutcome::rejected(label, rejection),
+            _ => SpanOutcome::new(label, false),
         }
     }
 
-    /// A rejection is an error if the node is its cause. It is not an error if the request is its
-    /// cause, for example because a condition does not hold.
-    fn rejected(what: &'static str, rejection: &Rejection) -> Self {
+    /// A rejection counts as a span error only if the node caused it. Rejections that the request
+    /// itself causes, such as a failed condition, do not.
+    fn rejected(label: &'static str, rejection: &Rejection) -> Self {
         SpanOutcome {
-            what,
+            what: label,
             reason: Some(reason_name(rejection)),
             is_error: rejection.may_succeed_elsewhere(),
         }

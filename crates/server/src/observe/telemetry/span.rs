@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-/// The role of the node. The numbers are those of OTLP.
+/// The node's role in a span. The discriminants are OTLP's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SpanKind {
-    /// The node did something itself.
+    /// An operation within the node.
     Internal = 1,
     /// The node received a request.
     Server = 2,
@@ -17,16 +17,16 @@ pub(super) enum SpanKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     pub(super) trace_id: u128,
-    /// Whether the exporter gets the span.
+    /// Whether the span is sampled for export.
     pub(super) is_sampled: bool,
     pub(super) id: u64,
-    /// The id of the span that caused this one. 0 if the trace begins with this span.
+    /// The parent span's id, or 0 for a root span.
     pub(super) parent: u64,
     pub(super) kind: SpanKind,
     pub(super) name: &'static str,
     pub(super) began: SystemTime,
     pub(super) took: Duration,
-    /// Names and values. Keys and values of clients must not appear here, because they may be
+    /// Attribute names and values. These must never include user keys or values, which may be
     /// private.
     pub(super) attributes: Vec<(&'static str, String)>,
     pub(super) is_error: bool,
@@ -36,8 +36,9 @@ impl Span {
     /// Writes the span to the log of this node.
     pub(super) fn log(&self, node: &str) {
         let attribute = |name| {
-            let mut pairs = self.attributes.iter();
-            pairs.find_map(|(key, value)| (*key == name).then_some(value.as_str()))
+            self.attributes
+                .iter()
+                .find_map(|(key, value)| (*key == name).then_some(value.as_str()))
         };
         tracing::debug!(
             node,

@@ -1,11 +1,11 @@
-//! Records the spans of traces, from the inputs and outputs of the core. The exporter gets the
-//! spans of sampled traces. At log level debug, the log gets those of all traces. The gateway gives
-//! every HTTP request a trace, so the log then shows what each node has done for it.
+//! Records trace spans by observing the core's inputs and outputs. Spans of sampled traces go to
+//! the exporter, and at debug level all spans are logged. The gateway assigns a trace to every HTTP
+//! request, so the debug log shows each node's work for that request.
 //!
 //! A request begins a span, and its response ends it. When a span begins, the tracer writes the
-//! span's id into the header of the request. The core copies this part of the header to every
-//! message that it sends for the request. So each span is the child of the span that caused it, on
-//! all nodes, and the core need not know about spans.
+//! span id into the request header, and the core copies it to every message that it sends for that
+//! request. Spans therefore link to their parents across nodes, without the core knowing about
+//! spans.
 //!
 //! | a span for | begins with | ends with |
 //! |---|---|---|
@@ -28,14 +28,14 @@ use super::exporter::SpanQueue;
 use super::outcome::SpanOutcome;
 use super::span::{Span, SpanKind};
 
-/// The maximum number of spans that have not ended. No others begin in the meantime.
+/// The maximum number of open spans. At the limit, new spans are dropped.
 const OPEN_MAX: usize = 16 * 1024;
 
-/// A span ends this long after the timeout of its request if no response has arrived. Without this
-/// time, it could end before a response that is sent exactly at the timeout.
+/// How long after its request's timeout an unanswered span ends. Without this margin, the span
+/// could end just before a response that is sent exactly at the timeout.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The response that ends a span.
+/// Identifies an open span by the response that will end it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum SpanKey {
     ToClient(Caller),
@@ -47,7 +47,7 @@ enum SpanKey {
 struct OpenSpan {
     span: Span,
     since: Instant,
-    /// When the span ends without a response.
+    /// The deadline at which the span ends if no response has arrived.
     until: Instant,
 }
 
@@ -57,9 +57,9 @@ pub(crate) struct Tracer {
     node: String,
     /// Whether to log all spans.
     is_logged: bool,
-    /// The queue of the exporter, if there is one.
+    /// The exporter's queue, if spans are exported.
     exported: Option<SpanQueue>,
-    /// The percentage of requests that are sampled if their clients do not decide it.
+    /// The sampling percentage for requests whose client made no sampling decision.
     sample_percent: u32,
     open: HashMap<SpanKey, OpenSpan>,
 }
@@ -80,7 +80,8 @@ impl Tracer {
         }
     }
 
-    /// Must see each input before the core does, because it changes the headers of requests.
+    /// Records an input. Must be called before the core handles it, because this rewrites request
+    /// headers.
     pub(crate) fn on_input(&mut self, input: &mut Input) {
         match input {
             Input::Request(caller, header, request) => {
@@ -92,18 +93,18 @@ impl Tracer {
             }
             Input::Message(from, Message::Replica(id, header, request)) => {
                 let route = route_of(request);
-                // If another replica passed the request on, the coordinator gets the reply.
-                let asker = route.and_then(|route| route.coordinator).unwrap_or(*from);
-                let awaited = SpanKey::ToNode(asker, *id);
+                // The reply to a relayed request goes to the coordinator.
+                let requester = route.and_then(|route| route.coordinator).unwrap_or(*from);
+                let span_key = SpanKey::ToNode(requester, *id);
                 self.begin(
-                    awaited,
+                    span_key,
                     SpanKind::Server,
                     header,
                     request_name(request),
                     None,
                 );
                 if route.is_some_and(|route| route.quiet) {
-                    self.end(awaited, SpanOutcome::UNCONFIRMED);
+                    self.end(span_key, SpanOutcome::UNCONFIRMED);
                 }
             }
             Input::Message(from, Message::Response(id, response)) => {
@@ -118,7 +119,7 @@ impl Tracer {
             Input::Down(node) => {
                 self.end_all(
                     SpanOutcome::LOST,
-                    |awaited, _| matches!(awaited, SpanKey::FromNode(from, _) if from == node),
+                    |span_key, _| matches!(span_key, SpanKey::FromNode(from, _) if from == node),
                 );
             }
             // This input arrives once a second.
@@ -127,27 +128,27 @@ impl Tracer {
         }
     }
 
-    /// Must see each output before the driver executes it, because it changes the headers of
-    /// requests. `peers` are the names of the other nodes.
+    /// Records an output. Must be called before the driver executes it, because this rewrites
+    /// request headers. `peers` maps node ids to names.
     pub(crate) fn on_output(&mut self, output: &mut Output, peers: &SmallMap<NodeId, String>) {
         match output {
             Output::Send(to, Message::Request(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = SpanKey::FromNode(*to, *id);
-                self.begin(awaited, SpanKind::Client, header, request.name(), peer);
+                let span_key = SpanKey::FromNode(*to, *id);
+                self.begin(span_key, SpanKind::Client, header, request.name(), peer);
             }
             Output::Send(to, Message::Replica(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = SpanKey::FromNode(*to, *id);
+                let span_key = SpanKey::FromNode(*to, *id);
                 self.begin(
-                    awaited,
+                    span_key,
                     SpanKind::Client,
                     header,
                     request_name(request),
                     peer,
                 );
                 if route_of(request).is_some_and(|r| r.quiet || r.coordinator.is_some()) {
-                    self.end(awaited, SpanOutcome::UNCONFIRMED);
+                    self.end(span_key, SpanOutcome::UNCONFIRMED);
                 }
             }
             Output::Send(to, Message::Response(id, response)) => {
@@ -175,8 +176,8 @@ impl Tracer {
         }
     }
 
-    /// Decides whether to sample a request whose client has not decided it. Cluster commands are
-    /// left out, because nodes send some of them to themselves all the time.
+    /// Makes the sampling decision if the client has not made one. Admin requests are never
+    /// sampled, because nodes constantly send some of them to themselves.
     fn sample(&self, header: &mut Header) {
         let is_undecided = header.trace.is_none_or(|trace| trace.span_id == 0);
         let is_exported = self.exported.is_some() && !header.is_admin;
@@ -190,28 +191,37 @@ impl Tracer {
         }
     }
 
-    fn begin_request(&mut self, awaited: SpanKey, header: &mut Header, request: &Request) {
-        let bucket = request.buckets().next();
-        let bucket = bucket.map(|bucket| ("quorate.bucket", bucket));
-        self.begin(awaited, SpanKind::Server, header, request.name(), bucket);
+    fn begin_request(&mut self, span_key: SpanKey, header: &mut Header, request: &Request) {
+        let bucket = request
+            .buckets()
+            .next()
+            .map(|bucket| ("quorate.bucket", bucket));
+        self.begin(span_key, SpanKind::Server, header, request.name(), bucket);
     }
 
-    /// Begins a span if the trace of the request is recorded. The header then names this span as
-    /// the cause of what follows.
+    /// Begins a span if the request's trace is recorded, and makes it the parent span in `header`.
     fn begin(
         &mut self,
-        awaited: SpanKey,
+        span_key: SpanKey,
         kind: SpanKind,
         header: &mut Header,
         name: &'static str,
         attribute: Option<(&'static str, &str)>,
     ) {
-        let Some(trace) = header.trace.as_mut().filter(|trace| self.records(trace)) else {
+        let Some(trace) = header
+            .trace
+            .as_mut()
+            .filter(|trace| self.should_record(trace))
+        else {
             return;
         };
         if self.open.len() >= OPEN_MAX {
-            let exported = self.exported.iter().filter(|_| trace.is_sampled());
-            return exported.for_each(SpanQueue::count_dropped);
+            if trace.is_sampled()
+                && let Some(exported) = &self.exported
+            {
+                exported.count_dropped();
+            }
+            return;
         }
         let id = new_span_id();
         let span = Span {
@@ -223,7 +233,10 @@ impl Tracer {
             name,
             began: SystemTime::now(),
             took: Duration::ZERO,
-            attributes: Vec::from_iter(attribute.map(|(name, value)| (name, bounded(value)))),
+            attributes: attribute
+                .into_iter()
+                .map(|(name, value)| (name, bounded(value)))
+                .collect(),
             is_error: false,
         };
         let since = Instant::now();
@@ -231,28 +244,28 @@ impl Tracer {
             0 => TIMEOUT_MAX,
             timeout_ms => Duration::from_millis(timeout_ms.into()),
         };
-        // The same node may be asked again with the same id.
-        self.end(awaited, SpanOutcome::UNANSWERED);
+        // A retry to the same node may reuse the request id.
+        self.end(span_key, SpanOutcome::UNANSWERED);
         let until = since + timeout + GRACE;
-        self.open.insert(awaited, OpenSpan { span, since, until });
+        self.open.insert(span_key, OpenSpan { span, since, until });
     }
 
-    fn records(&self, trace: &Trace) -> bool {
+    fn should_record(&self, trace: &Trace) -> bool {
         self.is_logged || trace.is_sampled()
     }
 
-    fn on_reply(&mut self, awaited: SpanKey, reply: &ReplicaReply) {
-        // The replica sends this in addition to its reply.
+    fn on_reply(&mut self, span_key: SpanKey, reply: &ReplicaReply) {
+        // `NotForwarded` is sent in addition to the actual reply, so it does not end the span.
         if !matches!(reply, ReplicaReply::NotForwarded(_)) {
-            self.end(awaited, SpanOutcome::of_reply(reply));
+            self.end(span_key, SpanOutcome::of_reply(reply));
         }
     }
 
     /// Ends a span, if there is one.
-    fn end(&mut self, awaited: SpanKey, outcome: SpanOutcome) {
+    fn end(&mut self, span_key: SpanKey, outcome: SpanOutcome) {
         let Some(OpenSpan {
             mut span, since, ..
-        }) = self.open.remove(&awaited)
+        }) = self.open.remove(&span_key)
         else {
             return;
         };
@@ -272,7 +285,9 @@ impl Tracer {
         if self.is_logged {
             span.log(&self.node);
         }
-        if let Some(exported) = self.exported.as_ref().filter(|_| span.is_sampled) {
+        if span.is_sampled
+            && let Some(exported) = &self.exported
+        {
             exported.push(span);
         }
     }
@@ -281,18 +296,22 @@ impl Tracer {
         self.end_all(SpanOutcome::UNANSWERED, |_, open| open.until <= now);
     }
 
-    fn end_all(&mut self, outcome: SpanOutcome, is_over: impl Fn(&SpanKey, &OpenSpan) -> bool) {
-        let open = self.open.iter();
-        let over = open.filter(|(awaited, open)| is_over(awaited, open));
-        for awaited in over.map(|(awaited, _)| *awaited).collect::<Vec<_>>() {
-            self.end(awaited, outcome);
+    fn end_all(&mut self, outcome: SpanOutcome, should_end: impl Fn(&SpanKey, &OpenSpan) -> bool) {
+        let keys: Vec<SpanKey> = self
+            .open
+            .iter()
+            .filter(|(key, open)| should_end(key, open))
+            .map(|(key, _)| *key)
+            .collect();
+        for span_key in keys {
+            self.end(span_key, outcome);
         }
     }
 
-    /// Records what the coordinator's own replica did. No message is sent to it, so the core
-    /// reports it.
+    /// Records a span for the coordinator's local replica. The core reports this work explicitly,
+    /// because it involves no message.
     fn record_own_replica(&self, step: &LocalReplicaEvent) {
-        if !self.records(&step.trace) {
+        if !self.should_record(&step.trace) {
             return;
         }
         self.record(Span {
@@ -310,12 +329,12 @@ impl Tracer {
     }
 }
 
-/// Never 0, because that stands for no span.
+/// Returns a random span id. It is never 0, which means "no span".
 fn new_span_id() -> u64 {
     rand::random::<u64>() | 1
 }
 
-/// A short name of a request to a replica.
+/// Returns the span name for a replica request.
 fn request_name(request: &ReplicaRequest) -> &'static str {
     match request {
         ReplicaRequest::Merge(_) => "merge",
@@ -377,7 +396,7 @@ mod tests {
             }
         }
 
-        /// A client sends a request. Returns the header that the core gets.
+        /// Submits a client request, and returns the header as the core would see it.
         fn submit(&mut self, header: Header) -> Header {
             let get = Request::Get(Get::new("cart", "ada", Options::default()));
             let mut input = Input::Request(Caller(1), header, get);
@@ -424,13 +443,15 @@ mod tests {
     }
 
     fn attribute<'a>(span: &'a Span, name: &str) -> Option<&'a str> {
-        let mut pairs = span.attributes.iter();
-        pairs.find_map(|(key, value)| (*key == name).then_some(value.as_str()))
+        span.attributes
+            .iter()
+            .find_map(|(key, value)| (*key == name).then_some(value.as_str()))
     }
 
     #[test]
     fn each_span_is_the_child_of_its_cause_on_all_nodes() {
-        let (mut coordinator, mut replica) = (TracerFixture::new(0), TracerFixture::new(0));
+        let mut coordinator = TracerFixture::new(0);
+        let mut replica = TracerFixture::new(0);
         let header = coordinator.submit(header(Some(CLIENT)));
         let own = LocalReplicaEvent {
             trace: header.trace.unwrap(),
@@ -445,7 +466,9 @@ mod tests {
         coordinator.output(Output::LocalReplica(own));
         coordinator.respond(KeyResponse::Absent.into());
 
-        let (sent, own, get) = (coordinator.span(), coordinator.span(), coordinator.span());
+        let sent = coordinator.span();
+        let own = coordinator.span();
+        let get = coordinator.span();
         let received = replica.span();
         for span in [&get, &own, &sent, &received] {
             assert_eq!(span.trace_id, CLIENT.trace_id);
@@ -494,14 +517,14 @@ mod tests {
     }
 
     #[test]
-    fn clients_decide_about_their_traces_and_the_node_about_all_others() {
-        let rejected = Trace { flags: 0, ..CLIENT };
-        let begun = Trace {
+    fn node_samples_only_requests_without_a_client_decision() {
+        let unsampled = Trace { flags: 0, ..CLIENT };
+        let undecided = Trace {
             span_id: 0,
-            ..rejected
+            ..unsampled
         };
         let mut all = TracerFixture::new(100);
-        assert_eq!(all.submit(header(Some(rejected))).trace, Some(rejected));
+        assert_eq!(all.submit(header(Some(unsampled))).trace, Some(unsampled));
         let command = Header {
             is_admin: true,
             ..header(None)
@@ -509,7 +532,7 @@ mod tests {
         assert_eq!(all.submit(command).trace, None);
         all.respond(KeyResponse::Absent.into());
         assert!(all.ended.try_recv().is_err(), "neither is sampled");
-        for trace in [Some(begun), None] {
+        for trace in [Some(undecided), None] {
             let given = all.submit(header(trace)).trace.expect("a sampled trace");
             assert!(given.is_sampled());
             all.respond(KeyResponse::Absent.into());
@@ -519,7 +542,7 @@ mod tests {
             assert!(trace.is_none_or(|trace| trace.trace_id == given.trace_id));
         }
         let mut none = TracerFixture::new(0);
-        assert_eq!(none.submit(header(Some(begun))).trace, Some(begun));
+        assert_eq!(none.submit(header(Some(undecided))).trace, Some(undecided));
         assert_eq!(none.submit(header(None)).trace, None);
     }
 

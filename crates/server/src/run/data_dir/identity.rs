@@ -1,9 +1,9 @@
 //! Identifies the owner of a data directory. The node records its identity at its first start, and
 //! checks it at every later start.
 //!
-//! A node that started with another node's data would vote a second time in place of that node. A
-//! node that started with another first layout than its cluster would look for its keys on the
-//! wrong nodes. Neither mistake would cause an error by itself, so the node refuses to start.
+//! A node started with another node's data would cast that node's votes a second time. A node
+//! started with a different initial layout than its cluster would look for keys on the wrong nodes.
+//! Both mistakes would otherwise go unnoticed, so the node refuses to start.
 
 use quorate_node::{max_feature_level, unsupported_feature_level};
 use quorate_ring::{ClusterId, Layout, NodeId};
@@ -22,7 +22,7 @@ const LAYOUT: &[u8] = b"layout";
 struct Identity {
     cluster: ClusterId,
     node: NodeId,
-    /// For people only.
+    /// Only used in error messages.
     name: String,
 }
 
@@ -33,7 +33,8 @@ pub(crate) enum IdentityError {
     Storage(#[from] StorageError),
     #[error("{0}")]
     Rejected(String),
-    /// The directory is new, and the layout file has a level that this version does not know.
+    /// The directory is new, and the layout file requires a feature level that this version does
+    /// not support.
     #[error("{0}")]
     FeatureLevel(String),
 }
@@ -47,8 +48,9 @@ pub(crate) struct IdentityRecord {
     pub(crate) created: Option<CommitSeq>,
 }
 
-/// Checks the layout file before a new directory stores it forever. A later version may have
-/// written the file, but also a build of another format, whose levels mean something else.
+/// Checks the layout file's feature level before a new directory stores it permanently. The file
+/// may come from a newer version, or from a build with a different format whose levels have other
+/// meanings.
 fn check_feature_level(checked: &ValidatedConfig) -> Result<(), IdentityError> {
     let level = checked.layout.feature_level();
     if level <= max_feature_level(feature_levels()) {
@@ -67,7 +69,6 @@ pub(crate) fn check(
     storage: &mut dyn Storage,
     checked: &ValidatedConfig,
 ) -> Result<IdentityRecord, IdentityError> {
-    let rejected = |what: String| IdentityError::Rejected(what);
     let own = Identity {
         cluster: checked.layout.cluster(),
         node: checked.id,
@@ -81,7 +82,8 @@ pub(crate) fn check(
         let json = serde_json::to_vec(&checked.layout).expect("layout is serializable");
         batch.put(Family::Meta, LAYOUT, json);
         let seq = storage.commit(batch, DurabilityLevel::Synced);
-        // The result of a sync arrives as an event. Only a failed disk is reported here at once.
+        // The sync result arrives later as an event. `submit` only reports a disk that has already
+        // failed.
         if let Some(CommitEvent::DiskFailed(reason)) = storage.submit() {
             return Err(StorageError::DiskFailed { reason }.into());
         }
@@ -90,32 +92,34 @@ pub(crate) fn check(
             created: Some(seq),
         });
     };
-    let found: Identity = serde_json::from_slice(&found)
-        .map_err(|error| rejected(format!("invalid node identity record: {error}")))?;
+    let found: Identity = serde_json::from_slice(&found).map_err(|error| {
+        IdentityError::Rejected(format!("invalid node identity record: {error}"))
+    })?;
     if found.cluster != own.cluster {
-        return Err(rejected(format!(
+        return Err(IdentityError::Rejected(format!(
             "cluster id mismatch: belongs to cluster {} ({}), expected cluster {}; check \
              `data_dir`",
             found.cluster, found.name, own.cluster
         )));
     }
     if found.node != own.node {
-        return Err(rejected(format!(
+        return Err(IdentityError::Rejected(format!(
             "node identity mismatch: belongs to {} (node {}), expected {} (node {}); check \
              `data_dir`",
             found.name, found.node.0, own.name, own.node.0
         )));
     }
     let Some(layout) = storage.get(Family::Meta, LAYOUT)? else {
-        return Err(rejected(
+        return Err(IdentityError::Rejected(
             "stored layout is missing from an initialized data directory".into(),
         ));
     };
     let layout: Layout = serde_json::from_slice(&layout)
-        .map_err(|error| rejected(format!("invalid stored layout: {error}")))?;
-    let (first, given) = (layout.version(), checked.layout.version());
+        .map_err(|error| IdentityError::Rejected(format!("invalid stored layout: {error}")))?;
+    let first = layout.version();
+    let given = checked.layout.version();
     if first == given && layout.digest() != checked.layout.digest() {
-        return Err(rejected(format!(
+        return Err(IdentityError::Rejected(format!(
             "layout mismatch: stored version {first} differs from {}; restore the file from \
              another node and use `quorate cluster` for layout changes",
             checked.config.layout.display()

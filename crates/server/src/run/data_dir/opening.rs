@@ -35,7 +35,7 @@ pub(crate) fn open_storage(
     Ok((storage, marker, first))
 }
 
-fn readable() -> SupportedVersions {
+fn supported_versions() -> SupportedVersions {
     SupportedVersions {
         format: FORMAT,
         max_feature_level: max_feature_level(feature_levels()),
@@ -70,11 +70,11 @@ fn open_writable_or_read_only(
         events.push(Event::Stop);
     }
     let reason = error.to_string();
-    // A directory that was never used cannot be opened read-only either. Report the first error
-    // then.
+    // A directory that was never used cannot be opened read-only either. In that case, report the
+    // original error.
     let Ok(mut storage) = Rocks::open_read_only(
         &config.data_dir,
-        readable(),
+        supported_versions(),
         options,
         &|loss| record_loss(checked, loss),
         reason,
@@ -103,7 +103,7 @@ fn open_writable(
     });
     let mut storage = Rocks::open(
         &config.data_dir,
-        readable(),
+        supported_versions(),
         options,
         &|loss| record_loss(checked, loss),
         on_event,
@@ -121,16 +121,16 @@ fn open_writable(
                 reason,
             },
         })?;
-    // Record the use of the directory before the node stores data of clients. Otherwise a loss of
-    // this data could go unnoticed.
-    let marker = ShutdownMarker::open(&config.data_dir, config.durability, created.is_some());
-    let marker = marker.map_err(|source| OpenError::Io {
-        doing: "access the shutdown marker in",
-        path: config.data_dir.clone(),
-        source,
-    })?;
-    // The runtime is not running yet. So apart from the committer, only the owner of the node can
-    // send events, for example to stop it. They are for the running node.
+    // Mark the directory as in use before the node stores client data. Otherwise a loss of that
+    // data could go unnoticed.
+    let marker = ShutdownMarker::open(&config.data_dir, config.durability, created.is_some())
+        .map_err(|source| OpenError::Io {
+            doing: "access the shutdown marker in",
+            path: config.data_dir.clone(),
+            source,
+        })?;
+    // The runtime is not running yet, so events come only from the committer or from the node's
+    // owner, such as a stop request. Requeue the owner's events for the running node.
     let mut early = Vec::new();
     while let Some(seq) = created {
         match queue.blocking_recv() {
@@ -153,7 +153,8 @@ fn open_writable(
     Ok((storage, marker, first))
 }
 
-/// Logs and marks a loss that the storage engine has found, before the engine recovers.
+/// Logs data loss that the storage engine detected, and marks it on disk before the engine
+/// recovers.
 fn record_loss(checked: &ValidatedConfig, loss: &DataLoss) -> io::Result<()> {
     let config = &checked.config;
     tracing::error!(
@@ -169,7 +170,7 @@ fn record_loss(checked: &ValidatedConfig, loss: &DataLoss) -> io::Result<()> {
     ShutdownMarker::mark_loss(&config.data_dir, cause)
 }
 
-/// Converts the reason why a node could not load its stored state.
+/// Converts a failure to load the stored state into a [`StartError`].
 pub(crate) fn load_error(checked: &ValidatedConfig, reason: String) -> StartError {
     let dir = checked.config.data_dir.clone();
     // The core reports `StorageError::Corrupt` as text.

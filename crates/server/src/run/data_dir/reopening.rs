@@ -20,20 +20,19 @@ use tokio::sync::oneshot;
 
 use crate::run::event::{Event, EventSender};
 
-/// The time between two attempts to write. An attempt on a full disk is cheap.
+/// The interval between write probes. A probe on a full disk is cheap.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum and maximum pause before the database is reopened. The pause doubles each time that
-/// the database soon fails again. The node is unavailable for about a second while it reopens the
-/// database, so this must not happen too often.
+/// The exponential backoff before reopening a database that keeps failing. Each reopen makes the
+/// node unavailable for about a second, so it must not happen too often.
 const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
-/// After the database has worked for this long, the next pause is the minimum again.
+/// The backoff resets after the database has run for this long without a failure.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
 
-/// The number of bytes that must be writable before the database is reopened. When it opens, the
-/// database writes up to this much: the data that was only in its memory and its log. If its write
-/// buffers are smaller, their size is enough.
+/// The number of bytes that must be writable before the database is reopened. On opening, it
+/// flushes up to this much data that was only in its memtables and write-ahead log. If its write
+/// buffers are smaller, their size is used instead.
 const PROBE_BYTES: usize = 64 << 20;
 const PROBE: &str = "PROBE";
 
@@ -41,7 +40,7 @@ const PROBE: &str = "PROBE";
 /// about ten, and the rest is for connections.
 const PROBE_FILES: usize = 64;
 
-/// The pause before the database is reopened.
+/// The backoff state for reopening the database.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReopenBackoff {
     retries: u32,
@@ -49,7 +48,7 @@ pub(crate) struct ReopenBackoff {
 }
 
 impl ReopenBackoff {
-    /// The pause for a database that is opened for the first time now.
+    /// Returns the initial backoff, for a database that was just opened.
     pub(crate) fn new() -> ReopenBackoff {
         ReopenBackoff {
             retries: 0,
@@ -57,7 +56,7 @@ impl ReopenBackoff {
         }
     }
 
-    /// The length of the pause after a failure.
+    /// Returns how long to wait after a failure.
     pub(crate) fn delay(&self) -> Duration {
         BACKOFF.delay(self.recent_retries())
     }
@@ -70,8 +69,8 @@ impl ReopenBackoff {
         }
     }
 
-    /// Returns the pause after the next failure, for a database that is reopened now. It is twice
-    /// as long as this pause, up to the maximum.
+    /// Returns the backoff for a database that is being reopened now, with twice the current delay,
+    /// up to the maximum.
     pub(crate) fn next_backoff(&self) -> ReopenBackoff {
         ReopenBackoff {
             retries: self.recent_retries() + 1,
@@ -80,8 +79,8 @@ impl ReopenBackoff {
     }
 }
 
-/// Waits until the database has failed and the directory is writable again. Then asks the node to
-/// reopen its database.
+/// Waits until the database has failed and the directory is writable again, then sends
+/// [`Event::Reopen`].
 pub(crate) async fn watch(
     dir: PathBuf,
     write_buffer_bytes: usize,
@@ -95,7 +94,7 @@ pub(crate) async fn watch(
     tokio::time::sleep(backoff.delay()).await;
     loop {
         let dir = dir.clone();
-        match tokio::task::spawn_blocking(move || try_writing(&dir, write_buffer_bytes)).await {
+        match tokio::task::spawn_blocking(move || probe_disk(&dir, write_buffer_bytes)).await {
             Ok(Ok(())) => {
                 events.push(Event::Reopen);
                 return;
@@ -108,27 +107,28 @@ pub(crate) async fn watch(
 }
 
 /// Tests whether there is enough disk space and enough file descriptors for a working database.
-fn try_writing(dir: &Path, write_buffer_bytes: usize) -> io::Result<()> {
+fn probe_disk(dir: &Path, write_buffer_bytes: usize) -> io::Result<()> {
     let path = dir.join(PROBE);
-    let write = || {
-        let mut probe = File::create(&path)?;
-        let part = vec![0; 1 << 20];
-        for _ in 0..PROBE_BYTES.min(write_buffer_bytes) / part.len() {
-            probe.write_all(&part)?;
-        }
-        probe.sync_all()?;
-        let spare: io::Result<Vec<File>> = (0..PROBE_FILES).map(|_| File::open(&path)).collect();
-        spare.map(drop)
-    };
-    let written = write();
+    let result = write_probe_file(&path, write_buffer_bytes);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => written,
+        _ => result,
     }
 }
 
+fn write_probe_file(path: &Path, write_buffer_bytes: usize) -> io::Result<()> {
+    let mut probe = File::create(path)?;
+    let chunk = vec![0; 1 << 20];
+    for _ in 0..PROBE_BYTES.min(write_buffer_bytes) / chunk.len() {
+        probe.write_all(&chunk)?;
+    }
+    probe.sync_all()?;
+    let spare: io::Result<Vec<File>> = (0..PROBE_FILES).map(|_| File::open(path)).collect();
+    spare.map(drop)
+}
+
 /// Discards the remaining events of a node whose database and connections are closed. Returns
-/// whether the node was asked to stop.
+/// whether they included a stop request.
 pub(crate) fn discard_events(queue: &mut UnboundedReceiver<Event>) -> bool {
     let mut is_stopped = false;
     while let Ok(event) = queue.try_recv() {
@@ -137,8 +137,8 @@ pub(crate) fn discard_events(queue: &mut UnboundedReceiver<Event>) -> bool {
     is_stopped
 }
 
-/// Waits for the given time, or until the node is asked to stop. Returns true if it was asked.
-pub(crate) fn is_stopped_within(queue: &mut UnboundedReceiver<Event>, backoff: Duration) -> bool {
+/// Waits up to `backoff` for a stop request, and returns whether one arrived.
+pub(crate) fn wait_for_stop(queue: &mut UnboundedReceiver<Event>, backoff: Duration) -> bool {
     let until = Instant::now() + backoff;
     while Instant::now() < until {
         if discard_events(queue) {
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_doubles_up_to_a_maximum_while_the_database_keeps_failing() {
+    fn backoff_doubles_up_to_a_maximum() {
         let mut backoff = ReopenBackoff::new();
         let mut lengths = Vec::new();
         for _ in 0..8 {
@@ -167,8 +167,8 @@ mod tests {
     #[test]
     fn a_write_attempt_leaves_no_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        try_writing(dir.path(), PROBE_BYTES).expect("there is room");
+        probe_disk(dir.path(), PROBE_BYTES).expect("there is room");
         assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
-        assert!(try_writing(&dir.path().join("none"), PROBE_BYTES).is_err());
+        assert!(probe_disk(&dir.path().join("none"), PROBE_BYTES).is_err());
     }
 }

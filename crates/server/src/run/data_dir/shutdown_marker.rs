@@ -12,7 +12,7 @@
 //!
 //! A node that finds a damaged write-ahead log marks the loss with the same two files.
 //!
-//! *Invariant:* the marker of a loss stays until the database has recorded the loss on disk.
+//! *Invariant:* a data loss marker is kept until the database has durably recorded the loss.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,7 +30,7 @@ const RESTORED: &str = "RESTORED";
 /// The file with an identifier of the machine's current boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// How a directory is used, or was last used.
+/// The contents of `LAST_OPEN`, which describe the current or most recent run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct DataDirUsageRecord {
     /// `None` if the system does not provide it.
@@ -51,13 +51,13 @@ pub(crate) struct ShutdownMarker {
     loss_cause: Option<DataLossCause>,
     /// Whether the loss must still be recorded in the database.
     has_unrecorded_loss: bool,
-    /// Whether the database was opened read-only. `LAST_OPEN` then stays unchanged.
+    /// Whether the database was opened read-only, in which case `LAST_OPEN` is never modified.
     read_only: bool,
 }
 
 impl ShutdownMarker {
-    /// Examines a directory that was just opened, before anything is written to it. `new` says
-    /// whether the directory was just created.
+    /// Inspects a newly opened directory, before anything is written to it. `new` is true if the
+    /// directory was just created.
     ///
     /// # Errors
     /// If the directory cannot be read or written.
@@ -158,8 +158,8 @@ impl ShutdownMarker {
         self.loss_cause
     }
 
-    /// Increases with every start, unless the directory was restored from a backup and the clock
-    /// was set back too.
+    /// Returns a number that increases with every start, unless the directory was restored from a
+    /// backup and the clock was also set back.
     pub(crate) fn generation(&self) -> u64 {
         self.now.generation
     }
@@ -169,7 +169,7 @@ impl ShutdownMarker {
         self.has_unrecorded_loss
     }
 
-    /// Removes the markers of a loss, after the database has recorded the loss on disk.
+    /// Removes the data loss markers, once the database has durably recorded the loss.
     ///
     /// # Errors
     /// If the directory cannot be written. The caller can try again. If a loss is reported twice,
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn a_reboot_without_a_clean_close_may_lose_unsynced_writes() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let dir = dir.path();
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path();
         assert_eq!(open(dir, Durability::Os, true, "a").loss_cause(), None);
         // The process was killed, but the machine did not reboot.
         assert_eq!(open(dir, Durability::Os, false, "a").loss_cause(), None);
@@ -268,8 +268,8 @@ mod tests {
             .on_closed()
             .expect("the directory is writable");
         assert_eq!(open(dir, Durability::Os, false, "b").loss_cause(), None);
-        // The machine went down while the node was running. The durability at that time is
-        // relevant.
+        // The machine crashed while the node was running. The durability setting of that run is
+        // what matters.
         let mut marker = open(dir, Durability::Fsync, false, "c");
         assert_eq!(marker.loss_cause(), Some(DataLossCause::Unsynced));
         assert!(marker.has_unrecorded_loss());
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_record_writes_may_be_lost() {
+    fn missing_or_torn_record_implies_data_loss() {
         for durability in [Durability::Os, Durability::Fsync] {
             let dir = tempfile::tempdir().expect("a directory");
             // On a full disk, the node has deleted the record when a write failed.
@@ -348,9 +348,9 @@ mod tests {
     }
 
     #[test]
-    fn the_file_restored_stays_until_the_loss_is_recorded() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let dir = dir.path();
+    fn restored_marker_is_kept_until_the_loss_is_recorded() {
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let dir = temp_dir.path();
         open(dir, Durability::Fsync, true, "a")
             .on_closed()
             .expect("the directory is writable");

@@ -1,4 +1,4 @@
-//! Connects the requests of QUIC clients to the audit log.
+//! Audit logging for requests from QUIC clients.
 
 use bytes::Bytes;
 use quorate_access::ACCESS_KEY;
@@ -11,7 +11,7 @@ use quorate_transport::Identity;
 use super::Driver;
 use crate::run::event::ConnectionId;
 
-/// The versions of the access table in the latest response of this node.
+/// The versions (siblings) of the access table that this node last returned to a client.
 ///
 /// A client changes a credential by reading and replacing the whole table. Its write is compared
 /// with these versions, because the node's cache may lack the previous client's change.
@@ -48,7 +48,7 @@ impl Driver {
         Some(entry)
     }
 
-    /// Logs the outcome of an administrative request, or that the core has forbidden a request.
+    /// Logs the outcome of an administrative request, or a permission denial by the core.
     pub(super) fn finish_audit(&self, id: ConnectionId, entry: Option<Entry>, response: &Response) {
         if let Some(entry) = entry {
             entry.finish(response);

@@ -1,5 +1,5 @@
-//! Per-client limits on requests: the rates and pending requests of QUIC clients, and the memory
-//! for reads of all clients.
+//! Per-client request limits: rates and pending requests for QUIC clients, and read memory for all
+//! clients.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +14,22 @@ use super::Driver;
 use super::connections::Link;
 use crate::run::event::ConnectionId;
 
-/// A flow is light while its pending reads hold fewer bytes than this.
+/// A flow counts as light while its pending reads hold fewer bytes than this.
 const LIGHT_BYTES_MAX: usize = 4 << 20;
 
-/// A read from the reserve counts at least this much, because its value may still be on disk.
+/// The minimum charge for a read that uses the memory reserve for light flows, because its value
+/// may not have been loaded from disk yet.
 pub(super) const RESERVE_READ_BYTES_MIN: usize = 256 << 10;
 
 /// The response size without its Redis replies, whose limit covers the per-key framing.
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
 
-/// The values that pending reads hold, per flow. Light flows may read beyond the response memory,
-/// up to the core's limit.
+/// The memory held by pending reads, per flow. Light flows may exceed the response memory limit, up
+/// to the core's limit.
 #[derive(Default)]
 pub(super) struct ReadMemoryUsage {
     bytes: BTreeMap<Flow, usize>,
-    /// The latest flow that had no room, since the last status.
+    /// The flow most recently rejected for lack of memory, since the last status update.
     pub(super) rejected: Option<Flow>,
 }
 
@@ -62,8 +63,8 @@ pub(super) fn reserve_response(
 }
 
 impl Driver {
-    /// Charges a request of a QUIC client, with a frame of `bytes`. The share counts the request
-    /// while it is pending.
+    /// Applies the rate and concurrency limits to a QUIC client's request of `bytes` bytes. The
+    /// returned permit must be held while the request is pending.
     pub(super) fn charge_request(
         &self,
         id: ConnectionId,
@@ -74,10 +75,11 @@ impl Driver {
         let name = link.credential.as_ref().expect("the peer is a client");
         let limits = &self.config.request_limits;
         let mut share = limits.pending.share_for(name);
-        // A client cannot connect without it.
+        // `Describe` is exempt from rate limits, because a client needs it to connect.
         let is_describe = matches!(request, Request::Describe);
         let access = &self.config.access;
-        // A gateway must learn of revocations even if its clients use up its rates.
+        // Credential reads are exempt too: a gateway must learn of revocations even if its clients
+        // exhaust its rate limits.
         let reads_credentials = || {
             matches!(request, Request::Revocations)
                 || request.target() == Some((CLUSTER_BUCKET, ACCESS_KEY))
@@ -85,7 +87,7 @@ impl Driver {
         if !is_describe
             && let Err(exceeded) = limits.rates.try_admit(name, bytes)
             && !reads_credentials()
-            && !access.client_has(name, Credential::is_exempt_from_rates)
+            && !access.client_has_privilege(name, Credential::is_exempt_from_rates)
         {
             self.config.throttled_clients.report(name, exceeded.setting);
             return Err(Rejection::Overloaded);
@@ -94,10 +96,10 @@ impl Driver {
         let is_administrative = || {
             let mut buckets = request.buckets();
             buckets.all(|name| name.starts_with(RESERVED_PREFIX))
-                && (is_describe || access.client_has(name, Credential::may_delegate))
+                && (is_describe || access.client_has_privilege(name, Credential::may_delegate))
         };
         let requests_max = self.config.frontends.limits.client_requests_max();
-        let mut has_room = self.pending.of_connection(id) < requests_max
+        let mut has_room = self.pending.count_for_connection(id) < requests_max
             && (matches!(request, Request::Notify(_))
                 || share.try_grow(bytes.max(limits.bytes_min), 0));
         if !has_room && is_administrative() {
@@ -111,11 +113,11 @@ impl Driver {
         Ok(share)
     }
 
-    /// The offenders for the status. Call this once a second.
+    /// Returns the recently throttled clients, for the node status. Call this once a second.
     pub(super) fn recently_throttled(&mut self) -> Vec<ThrottledClient> {
-        // The name of a flow is too expensive to find for each rejection.
+        // Looking up a flow's name is too expensive to do on every rejection.
         let flow = self.pending.reads.rejected.take();
-        if let Some(name) = flow.and_then(|flow| self.config.access.name_of(flow)) {
+        if let Some(name) = flow.and_then(|flow| self.config.access.credential_name(flow)) {
             self.config
                 .throttled_clients
                 .report(&name, "response memory");

@@ -47,10 +47,12 @@ impl Connections {
         self.links.iter()
     }
 
-    /// All connections with a node.
-    pub(super) fn with(&self, node: NodeId) -> impl Iterator<Item = (ConnectionId, &Link)> {
-        let all = self.links.iter().map(|(id, link)| (*id, link));
-        all.filter(move |(_, link)| *link.sender.peer() == Identity::Node(node.0))
+    /// Returns all connections to or from a node.
+    pub(super) fn with_node(&self, node: NodeId) -> impl Iterator<Item = (ConnectionId, &Link)> {
+        self.links
+            .iter()
+            .map(|(id, link)| (*id, link))
+            .filter(move |(_, link)| *link.sender.peer() == Identity::Node(node.0))
     }
 
     /// Whether this node has dialled the peer and is connected with it.
@@ -73,7 +75,7 @@ impl Connections {
         self.dialled.iter().map(|(node, id)| (*node, *id))
     }
 
-    /// The number of connections with nodes, and the number of connections with clients.
+    /// Returns the number of peer connections and of client connections.
     pub(super) fn counts(&self) -> (usize, usize) {
         let clients = self.clients().count();
         (self.links.len() - clients, clients)
@@ -81,11 +83,10 @@ impl Connections {
 
     /// The connections with clients.
     pub(super) fn clients(&self) -> impl Iterator<Item = ConnectionId> {
-        let clients = self
-            .links
+        self.links
             .iter()
-            .filter(|(_, link)| is_client(&link.direction));
-        clients.map(|(id, _)| *id)
+            .filter(|(_, link)| is_client(&link.direction))
+            .map(|(id, _)| *id)
     }
 
     /// Whether this is a connection with a client.
@@ -101,7 +102,8 @@ impl Connections {
     /// Adds a connection. Returns true if it replaces an older one that this node dialled to the
     /// same peer.
     fn insert(&mut self, id: ConnectionId, direction: Direction, sender: Sender) -> bool {
-        let (mut replaced, mut credential) = (None, None);
+        let mut replaced = None;
+        let mut credential = None;
         match &direction {
             Direction::Dialled(node) => {
                 replaced = self.dialled.insert(*node, id);
@@ -131,7 +133,7 @@ impl Connections {
         replaced.is_some()
     }
 
-    /// Removes a connection, and returns its direction. `None` if it was removed before.
+    /// Removes a connection, and returns its direction, or `None` if it was already removed.
     fn remove(&mut self, id: ConnectionId) -> Option<Direction> {
         let direction = self.links.remove(&id)?.direction;
         match &direction {
@@ -145,8 +147,10 @@ impl Connections {
                     // Send further responses on the newest remaining connection. If the peer uses
                     // another one, because an abandoned dial finished its handshake late, its next
                     // request corrects this.
-                    let rest = self.links.iter();
-                    let rest = rest.filter(|(_, link)| link.direction == direction);
+                    let rest = self
+                        .links
+                        .iter()
+                        .filter(|(_, link)| link.direction == direction);
                     if let Some(newest) = rest.map(|(id, _)| *id).max() {
                         self.accepted.insert(node, newest);
                     }
@@ -157,11 +161,11 @@ impl Connections {
         Some(direction)
     }
 
-    /// Closes all connections, and waits up to this time until the peers have received everything.
-    pub(super) async fn finish(self, within: Duration) {
+    /// Closes all connections, and waits up to `timeout` for the peers to receive the queued data.
+    pub(super) async fn finish(self, timeout: Duration) {
         let mut finishing = tokio::task::JoinSet::new();
         for link in self.links.into_values() {
-            finishing.spawn(async move { link.sender.finish(within).await });
+            finishing.spawn(async move { link.sender.finish(timeout).await });
         }
         finishing.join_all().await;
     }
@@ -178,12 +182,12 @@ impl Driver {
         if sender.peer_name().is_revoked(&revoked) {
             return;
         }
-        if let Err(why) = self.revoke_earlier_generations(sender.peer_name()) {
-            return sender.close(&why);
+        if let Err(reason) = self.revoke_earlier_generations(sender.peer_name()) {
+            return sender.close(&reason);
         }
         self.send_revocations(&sender);
         let Direction::Dialled(node) = direction else {
-            // The peer may have restarted, or given up the older connections during a partition.
+            // The peer may have restarted, or abandoned its older connections during a partition.
             if let Identity::Node(node) = sender.peer() {
                 self.probe(NodeId(*node), Instant::now());
             }
@@ -204,7 +208,7 @@ impl Driver {
         }
         let address = sender.remote_address();
         if self.connections.insert(id, direction, sender) {
-            self.relayed.end(Some(node));
+            self.relayed.cancel_stale(Some(node));
             self.input(Input::Down(node));
         }
         tracing::info!(
@@ -217,7 +221,7 @@ impl Driver {
         self.update_readiness();
     }
 
-    /// Removes a connection that is closed, or that this node has given up.
+    /// Removes a connection that was closed, or that this node has abandoned.
     pub(super) fn remove_connection(&mut self, id: ConnectionId, reason: &dyn std::fmt::Display) {
         let Some(direction) = self.connections.remove(id) else {
             return;
@@ -226,7 +230,7 @@ impl Driver {
         match direction {
             Direction::Dialled(node) => {
                 self.probe(node, Instant::now());
-                self.relayed.end(Some(node));
+                self.relayed.cancel_stale(Some(node));
                 // The node's address may have changed.
                 self.is_roster_stale = true;
                 tracing::info!(
@@ -240,9 +244,9 @@ impl Driver {
             }
             Direction::Accepted(Identity::Node(_)) => {}
             Direction::Accepted(Identity::Client(_)) => {
-                let gone = self.pending.remove_client(id, |_| true);
-                if !gone.is_empty() {
-                    self.input(Input::ClientsGone(gone));
+                let callers = self.pending.remove_client(id, |_| true);
+                if !callers.is_empty() {
+                    self.input(Input::ClientsGone(callers));
                 }
             }
         }
@@ -250,7 +254,7 @@ impl Driver {
 
     /// Closes the connection of a peer that violated the protocol. Other connections are not
     /// affected.
-    pub(super) fn close_violator(&mut self, id: ConnectionId, what: &str) {
+    pub(super) fn close_for_violation(&mut self, id: ConnectionId, violation: &str) {
         let Some(link) = self.connections.get(id) else {
             return;
         };
@@ -264,17 +268,17 @@ impl Driver {
             tracing::warn!(
                 peer,
                 %address,
-                reason = quorate_access::audit::bounded(what),
+                reason = quorate_access::audit::bounded(violation),
                 "closed peer connection: protocol violation"
             );
         }
-        self.close_connection(id, what);
+        self.close_connection(id, violation);
     }
 
-    /// Handles a suspension or starvation of this process that lasted longer than the peers'
-    /// timeout. Monitored peers consider their connections lost, although these still look open
-    /// here. So the node closes them before it sends requests on them, and dials again. The core
-    /// then probes its idle peers.
+    /// Handles a process pause (suspension or CPU starvation) longer than the peer timeout.
+    /// Monitored peers already consider their connections lost, although they still look open here,
+    /// so the node closes and redials them before sending requests. The core then probes its idle
+    /// peers.
     pub(super) fn on_process_stall(&mut self, stopped: Duration) {
         let node = &self.config.name;
         tracing::warn!(
@@ -290,10 +294,10 @@ impl Driver {
     }
 
     /// Closes and removes a connection, and sends the reason to the peer.
-    pub(super) fn close_connection(&mut self, id: ConnectionId, why: &str) {
+    pub(super) fn close_connection(&mut self, id: ConnectionId, reason: &str) {
         if let Some(link) = self.connections.get(id) {
-            link.sender.close(why);
+            link.sender.close(reason);
         }
-        self.remove_connection(id, &CloseReason::Local(why.to_owned()));
+        self.remove_connection(id, &CloseReason::Local(reason.to_owned()));
     }
 }

@@ -1,9 +1,11 @@
-//! The last steps of a decommission: a node that has left asks its peers to revoke it.
+//! The final steps of a decommission: a node that has left requests its own certificate revocation
+//! from its peers.
 //!
-//! *Invariant:* it asks only while it has no hints, and accepts no request that could create one.
+//! *Invariant:* the node requests revocation only while it holds no hints, and accepts no request
+//! that could create one.
 //!
 //! *Invariant:* a removed node serves no peer and sends no data, even if the peer accepts it. A
-//! peer with an empty disk would otherwise take it for an intact member of an old layout.
+//! peer with an empty disk could otherwise mistake it for an intact member of an old layout.
 
 use std::time::{Duration, Instant};
 
@@ -18,32 +20,33 @@ use super::Driver;
 /// not ready. The Kubernetes manifest needs 15 seconds.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 
-/// How often the node asks for its revocation.
+/// The retry interval of the revocation request.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How far this node has left its cluster.
+/// This node's progress in leaving its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum DecommissionState {
-    /// It is a member, or waits to join.
+    /// The node is a member, or is waiting to join.
     Enrolled,
-    /// Its last layout has retired. It forwards requests until this time.
+    /// The last layout that contained the node has retired. The node forwards requests until the
+    /// deadline.
     Forwarding { until: Instant },
-    /// It rejects requests, and delivers its hints.
+    /// The node rejects requests, and delivers its remaining hints.
     Draining { request_at: Instant },
-    /// It is revoked. This is the message for users.
+    /// The node's certificate is revoked. Holds the message to show to users.
     Removed(String),
 }
 
 impl DecommissionState {
-    /// Whether the node may ask for its revocation, with these requests in progress and hints.
+    /// Whether the node may request its revocation, given its in-flight requests and pending hints.
     fn can_request_removal(&self, now: Instant, requests: usize, hints: &[PendingHints]) -> bool {
         let is_due =
             matches!(self, DecommissionState::Draining { request_at } if *request_at <= now);
         is_due && requests == 0 && hints.is_empty()
     }
 
-    /// Why the node is not ready, if it has left.
-    pub(super) fn not_ready(&self) -> Option<String> {
+    /// Returns why the node is not ready, if it has left the cluster.
+    pub(super) fn not_ready_reason(&self) -> Option<String> {
         match self {
             DecommissionState::Enrolled => None,
             DecommissionState::Removed(reason) => Some(reason.clone()),
@@ -51,11 +54,11 @@ impl DecommissionState {
         }
     }
 
-    /// Why the node rejects a client's request, if it does.
+    /// Returns the rejection for a client request, or `None` if the node still serves it.
     pub(super) fn rejection(&self, request: &Request) -> Option<Rejection> {
         match self {
             DecommissionState::Enrolled | DecommissionState::Forwarding { .. } => None,
-            // Operators watch the remaining hints, and revoke credentials.
+            // Operators still need to monitor the remaining hints and to revoke credentials.
             DecommissionState::Draining { .. } => match request {
                 Request::Describe | Request::Status | Request::Layouts => None,
                 Request::Revocations | Request::Revoke(_) => None,
@@ -65,8 +68,9 @@ impl DecommissionState {
         }
     }
 
-    /// Whether this is a request between nodes that a removed node neither sends nor serves. It
-    /// still exchanges layouts, which may show that the node that rejected it was itself removed.
+    /// Whether this node is removed and must neither send nor serve this peer request. Layout
+    /// exchanges are still allowed, because they may reveal that the peer that rejected this node
+    /// was itself removed.
     pub(super) fn blocks(&self, message: &Message) -> bool {
         if !matches!(self, DecommissionState::Removed(_)) {
             return false;
@@ -83,8 +87,8 @@ impl DecommissionState {
         }
     }
 
-    /// The response that rejects a peer's message, if it is [blocked](Self::blocks) or could create
-    /// a hint here too late.
+    /// Returns the rejection for a peer's message that is [blocked](Self::blocks), or that could
+    /// create a hint on this node after draining has begun.
     pub(super) fn peer_rejection(&self, message: &Message) -> Option<Message> {
         if matches!(
             self,
@@ -111,13 +115,16 @@ impl DecommissionState {
 }
 
 impl Driver {
-    /// Call this after a change of the roster or a rejection, once a second, and while stopping.
+    /// Advances the decommission state machine. Call this after a roster change or a revocation
+    /// notice, once a second, and while stopping.
     pub(super) fn check_decommission(&mut self) {
         self.apply_layout_history();
         self.save_new_notices();
-        let (now, endpoint) = (Instant::now(), &self.config.endpoint);
-        let revoke_below = self.generation_after_removal(self.config.id);
-        let revoke_below = revoke_below.filter(|below| endpoint.generation() < *below);
+        let now = Instant::now();
+        let endpoint = &self.config.endpoint;
+        let revoke_below = self
+            .generation_after_removal(self.config.id)
+            .filter(|below| endpoint.generation() < *below);
         let next = match (endpoint.own_revocation(), &self.decommission) {
             (Some(reason), _) => DecommissionState::Removed(reason),
             _ if revoke_below.is_none() => DecommissionState::Enrolled,
@@ -133,7 +140,7 @@ impl Driver {
             _ => DecommissionState::Draining { request_at: now },
         };
         if next != self.decommission {
-            self.enter(next);
+            self.set_decommission_state(next);
         }
         let requests = self.node.in_flight() + self.node.parked();
         if let Some(below) = revoke_below
@@ -149,13 +156,14 @@ impl Driver {
             own.revoke_node(self.config.id, below);
             let request = Request::Revoke(Box::new(own));
             let frame = Message::Request(RequestId(0), Header::default(), request).encode();
-            for (_, id) in Vec::from_iter(self.connections.all_dialled()) {
+            let connections: Vec<_> = self.connections.all_dialled().collect();
+            for (_, id) in connections {
                 let _ = self.send_frame(id, frame.clone());
             }
         }
     }
 
-    fn enter(&mut self, next: DecommissionState) {
+    fn set_decommission_state(&mut self, next: DecommissionState) {
         let node = &self.config.name;
         match &next {
             DecommissionState::Enrolled => tracing::info!(node, "node re-enrolled"),
@@ -172,7 +180,7 @@ impl Driver {
         }
         let previous = std::mem::replace(&mut self.decommission, next);
         if matches!(previous, DecommissionState::Removed(_)) {
-            // On new connections, both sides repeat the requests that were blocked.
+            // Reconnect, so that both sides resend the requests that were blocked.
             let peers: Vec<_> = self
                 .connections
                 .iter()
@@ -206,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaving_node_asks_for_its_revocation_only_without_hints() {
+    fn revocation_is_requested_only_without_pending_hints() {
         let now = Instant::now();
         let hint = PendingHints {
             node: "node-1".to_owned(),

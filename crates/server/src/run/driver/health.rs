@@ -1,4 +1,4 @@
-//! The health of a node: failures of its disk, and the measurements of each second.
+//! Node health monitoring: disk failures, and the measurements taken once a second.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,17 +13,19 @@ use crate::host::colocated_nodes::ColocatedNodes;
 use crate::observe::metrics::NodeSample;
 use crate::run::event::HostSample;
 
-/// Faults are not logged before this time, because a node that has just started has not heard from
-/// the others yet.
+/// Faults are not logged until the node has been up for this long, because it has not heard from
+/// its peers yet.
 const FAULT_LOG_DELAY: Duration = Duration::from_secs(5);
 
-/// A thread is saturated if it is busy for this share of the time. Waiting for a core counts too.
+/// The busy fraction above which the event loop thread counts as saturated. Time spent waiting for
+/// a CPU counts as busy.
 const SATURATED_FROM: f64 = 0.8;
 
-/// The average sync duration from which a disk is logged as slow. A busy hard disk needs a tenth.
+/// The average sync duration at which a disk is logged as slow. A busy hard disk takes about a
+/// tenth of this.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// The state of this node at the last check.
+/// The node's health at the last check, kept so that only changes are logged.
 #[derive(Default)]
 pub(super) struct HealthLog {
     /// Whether the disk was nearly full at the last check.
@@ -47,7 +49,8 @@ impl HealthLog {
             return;
         }
         self.disk_full = full;
-        let (free, reserved) = (sample.free_bytes, sample.reserve_bytes);
+        let free = sample.free_bytes;
+        let reserved = sample.reserve_bytes;
         if full {
             tracing::warn!(
                 node,
@@ -152,7 +155,7 @@ impl Driver {
     pub(super) fn on_host_sample(&mut self, sample: &HostSample) {
         let stats = self.node.storage().stats();
         self.update_admission(stats.sync_time);
-        self.metrics.background_work(&self.node);
+        self.metrics.update_background_work(&self.node);
         let uptime = self.origin.elapsed();
         let certificate = self.config.certificates.times();
         let colocated_nodes = self.config.colocated_nodes.as_ref();
@@ -163,7 +166,7 @@ impl Driver {
         let with_tombstones = self.node.vnodes_with_tombstones();
         self.metrics.maintenance.update(&status, with_tombstones);
         let pending = self.node.pending_hints();
-        self.metrics.hints(&pending);
+        self.metrics.update_hints(&pending);
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
         let serves_redis = self.config.frontends.redis_listen.is_some();
@@ -192,15 +195,17 @@ impl Driver {
             revoked_peers: self.revoked_peers(),
         };
         self.report_health(&host, &stats);
-        // The input must have the time at which the wall clock was read.
+        // Bypass `Driver::input`, because the core needs the monotonic time at which the wall clock
+        // was read.
         let input = Input::HostStats(Box::new(host));
         self.node.handle(now, input, &mut self.outputs);
-        self.metrics.regions(&self.node.region_links());
+        self.metrics.update_regions(&self.node.region_links());
         let symptom = self.node.symptom();
         if symptom.is_some() {
             self.update_readiness();
         }
-        let (node, faults) = (&self.config.name, self.node.faults());
+        let node = &self.config.name;
+        let faults = self.node.faults();
         self.health.log_full_disk(node, sample);
         self.health.log_slow_disk(node, stats.sync_time);
         self.health.log_symptom(node, symptom);

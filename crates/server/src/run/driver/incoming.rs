@@ -1,4 +1,4 @@
-//! Incoming messages of nodes and clients.
+//! Dispatches incoming messages from peers and QUIC clients.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,15 +8,15 @@ use quorate_access::audit::Actor;
 use quorate_gateway::RequestSource;
 use quorate_node::Input;
 use quorate_protocol::{
-    CertificateMessage, CertificateResponse, Flow, Header, Message, Rejection, ReplicaRequest,
-    Request, Response,
+    CertificateMessage, CertificateResponse, Flow, Message, Rejection, ReplicaRequest, Request,
+    Response,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
 use super::Driver;
 use super::client_limits::reserve_response;
-use super::requests::Responder;
+use super::requests::{Responder, deduct_queue_time};
 use crate::run::event::{ConnectionId, Direction};
 
 impl Driver {
@@ -46,8 +46,8 @@ impl Driver {
                     let certificates = &self.config.certificates;
                     certificates.submit(request, csr, &link.sender);
                 }
-                (_, Ok(_)) => self.close_violator(id, "unexpected certificate response"),
-                (_, Err(error)) => self.close_violator(id, &error.to_string()),
+                (_, Ok(_)) => self.close_for_violation(id, "unexpected certificate response"),
+                (_, Err(error)) => self.close_for_violation(id, &error.to_string()),
             };
         }
         let decoded = match &link.direction {
@@ -59,13 +59,14 @@ impl Driver {
         let message = match decoded {
             Ok(message) => message,
             Err(error) => match (&link.direction, Message::failure(frame, &error)) {
-                // Sent by a newer version. Other requests on this connection continue.
+                // The message is from a newer version. Fail only this request, and keep the
+                // connection.
                 (Direction::Dialled(_), Some(failure)) => failure,
                 (Direction::Accepted(_), Some(failure)) => {
                     let _ = self.send_frame(id, failure.encode());
                     return;
                 }
-                _ => return self.close_violator(id, &error.to_string()),
+                _ => return self.close_for_violation(id, &error.to_string()),
             },
         };
         if let Some(rejection) = self.decommission.peer_rejection(&message) {
@@ -120,7 +121,7 @@ impl Driver {
                 Message::Replica(request, mut header, body),
             ) => {
                 let node = NodeId(*node);
-                if !self.is_only_process(id, node, &body) {
+                if !self.admit_peer_process(id, node, &body) {
                     return;
                 }
                 self.connections.respond_on(node, id);
@@ -152,7 +153,7 @@ impl Driver {
                 Direction::Accepted(Identity::Client(name)),
                 Message::Request(request, mut header, mut body),
             ) if !header.forwarded => {
-                self.keep_readable(name, &mut body);
+                self.retain_readable_buckets(name, &mut body);
                 let access = &self.config.access;
                 let allowed = access
                     .authorize_enrolled(name, generation, &mut header, &body)
@@ -164,7 +165,7 @@ impl Driver {
                     Err(rejection) => {
                         actor.request_rejected(&body, &rejection);
                         if rejection == Rejection::Overloaded {
-                            self.metrics.shed_early();
+                            self.metrics.record_early_shed();
                         }
                         let rejected = Message::Response(request, Response::Rejected(rejection));
                         let _ = self.send_frame(id, rejected.encode());
@@ -190,55 +191,21 @@ impl Driver {
                 self.input(Input::Message(node, message));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Abandon(requests)) => {
-                let requests = BTreeSet::from_iter(requests);
-                let gone = self
+                let requests: BTreeSet<_> = requests.into_iter().collect();
+                let callers = self
                     .pending
                     .remove_client(id, |request| requests.contains(&request));
-                self.input(Input::ClientsGone(gone));
+                self.input(Input::ClientsGone(callers));
             }
             (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
-                self.close_violator(id, "unexpected peer request on a client connection");
+                self.close_for_violation(id, "unexpected peer request on a client connection");
             }
             (Direction::Accepted(_), _) => {
-                self.close_violator(id, "unexpected message: expected a request")
+                self.close_for_violation(id, "unexpected message: expected a request")
             }
             (Direction::Dialled(_), _) => {
-                self.close_violator(id, "unexpected message: expected a response")
+                self.close_for_violation(id, "unexpected message: expected a response")
             }
         }
-    }
-}
-
-/// Subtracts the time that a request spent in the queue from its remaining time. Returns false if
-/// no time is left, because the sender has given up the request then.
-pub(super) fn deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
-    let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
-    // 0 means the default deadline, or none.
-    if header.timeout_ms == 0 || waited_ms == 0 {
-        return true;
-    }
-    header.timeout_ms = header.timeout_ms.saturating_sub(waited_ms);
-    header.timeout_ms > 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn queue_time_is_deducted_from_the_timeout() {
-        let of = |timeout_ms: u32, waited_ms: u64| {
-            let mut header = Header {
-                timeout_ms,
-                ..Header::default()
-            };
-            let goes_on = deduct_queue_time(&mut header, Duration::from_millis(waited_ms));
-            goes_on.then_some(header.timeout_ms)
-        };
-        assert_eq!(of(100, 0), Some(100));
-        assert_eq!(of(100, 99), Some(1));
-        assert_eq!(of(100, 100), None);
-        assert_eq!(of(100, u64::MAX / 2), None);
-        assert_eq!(of(0, 5_000), Some(0), "no deadline");
     }
 }

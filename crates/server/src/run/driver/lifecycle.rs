@@ -1,4 +1,4 @@
-//! Logs the lifecycle state of the node, and passes the start commands of operators to it.
+//! Logs the node's lifecycle state, and passes operators' start commands to the core.
 
 use std::time::Duration;
 
@@ -9,24 +9,25 @@ use super::Driver;
 use crate::host::start_marker::StartMarker;
 use crate::setup::founding;
 
-/// A normal start passes through several states within this time, so they are not logged.
+/// States other than `Active` are not logged during this initial period, because a normal start
+/// passes through several of them.
 const START_TIME: Duration = Duration::from_secs(2);
 
 /// The driver's lifecycle bookkeeping.
 #[derive(Default)]
 pub(super) struct LifecycleLog {
-    /// The last line about the state.
+    /// The most recently logged state description.
     logged: String,
-    /// The marker that the node has handled, and that stays until the result is on disk.
+    /// The start marker that was handled. Its file is kept until the result is durable.
     handled: Option<StartMarker>,
-    /// The reason why the node has rejected that marker, if it has.
+    /// Why the node rejected that marker, if it did.
     rejection: Option<String>,
     /// Whether the node has tried to record that the cluster exists.
     has_recorded_founding: bool,
 }
 
 impl Driver {
-    /// Call this once a second.
+    /// Handles a pending start marker, and logs state changes. Call this once a second.
     pub(super) fn check_lifecycle(&mut self, uptime: Duration) {
         self.handle_start_marker(uptime);
         self.record_founding();
@@ -51,7 +52,7 @@ impl Driver {
         }
         self.lifecycle.has_recorded_founding = true;
         let cluster = self.node.described_layout().cluster();
-        // A read-only configuration directory is valid, so this is no warning.
+        // A read-only configuration directory is allowed, so log this at info level only.
         if let Err(error) = founding::record(&self.config.layout_file, cluster) {
             let node = &self.config.name;
             tracing::info!(node, %error, "failed to write cluster bootstrap marker (FOUNDED)");
@@ -62,7 +63,8 @@ impl Driver {
         let Some(marker) = StartMarker::read(&self.config.data_dir) else {
             return;
         };
-        // An intact peer makes the node reject the command, but needs time to connect.
+        // Give peers time to connect, because an intact peer would make the node reject the
+        // command.
         if marker != StartMarker::Init && uptime < START_TIME {
             return;
         }

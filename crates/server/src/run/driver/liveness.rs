@@ -1,9 +1,9 @@
 //! The failure detector for connections between nodes: dead peer detection on demand, as in
 //! RFC 3706. Decision 55 gives the reasons.
 //!
-//! An idle connection carries no packets. A connection gets keep-alives while the core monitors its
-//! peer, while a request awaits its response, and from a probe until the next packet of the peer.
-//! It is closed if the peer stays silent meanwhile.
+//! An idle connection carries no packets. Keep-alives are sent only while the core monitors the
+//! peer, while a request awaits its response, or between a probe and the peer's next packet. The
+//! connection is closed if the peer is silent for too long during such a period.
 //!
 //! Clients monitor their own connections.
 
@@ -21,7 +21,7 @@ use crate::run::event::{ConnectionId, Direction};
 /// A slow link may be silent for this many round trips, as in RFC 9000, section 10.1.
 const ROUND_TRIPS_MAX: u32 = 3;
 
-/// A connection whose peer must respond.
+/// A connection on which this node expects packets from the peer.
 #[derive(Debug)]
 struct TrackedConnection {
     /// The number of received packets at `last_seen`.
@@ -30,19 +30,21 @@ struct TrackedConnection {
     last_seen: Instant,
     /// Whether no packet has arrived since the last probe or message.
     is_probed: bool,
-    /// Whether this silence has started probes of the peer's other connections.
+    /// Whether the current silence has already triggered probes of the peer's other connections.
     is_overdue: bool,
     /// The requests without a response, with their deadlines.
     awaited: HashMap<RequestId, Instant>,
 }
 
 impl TrackedConnection {
-    /// Takes the number of received packets. Returns whether it has grown.
+    /// Records the total number of received packets, and returns whether it has grown.
     fn on_received(&mut self, packets: u64, now: Instant) -> bool {
         let has_grown = packets > self.packets;
         if has_grown {
-            (self.packets, self.last_seen) = (packets, now);
-            (self.is_probed, self.is_overdue) = (false, false);
+            self.packets = packets;
+            self.last_seen = now;
+            self.is_probed = false;
+            self.is_overdue = false;
         }
         has_grown
     }
@@ -53,7 +55,7 @@ pub(super) struct LivenessMonitor {
     trackers: HashMap<ConnectionId, TrackedConnection>,
     /// When the next keep-alives are due.
     ping_at: Instant,
-    /// The same, or an earlier timeout.
+    /// When the next check is due: `ping_at`, or the earliest timeout if that is sooner.
     check_at: Instant,
 }
 
@@ -71,8 +73,8 @@ impl LivenessMonitor {
         self.check_at
     }
 
-    /// Demands a packet from the peer. `since` is the start of its timeout, unless one runs
-    /// already.
+    /// Starts expecting a packet from the peer. The timeout starts at `since`, unless one is
+    /// already running.
     fn track(
         &mut self,
         id: ConnectionId,
@@ -104,8 +106,8 @@ impl LivenessMonitor {
 }
 
 impl Driver {
-    /// Selects the timers for the live layouts. Open connections use them from the next check on,
-    /// because this detector enforces their timeout, and QUIC does not.
+    /// Selects the LAN or WAN timers for the live layouts. They apply to open connections from the
+    /// next check, because this detector enforces the timeout instead of QUIC.
     pub(super) fn update_timers(&mut self) {
         let auto = Network::auto(&self.config.own, self.node.layouts().all());
         let (timers, network) = match self.config.network.unwrap_or(auto) {
@@ -119,12 +121,14 @@ impl Driver {
         }
     }
 
-    /// After this time without packets from this node, each peer that waits for it has given up.
+    /// Returns how long this node can be silent before every peer that is waiting for it has timed
+    /// out.
     pub(super) fn silence_max(&self) -> Duration {
         self.timers.max_idle + self.timers.keep_alive
     }
 
-    /// Tracks the connection to a node until it has responded to this message, or has received it.
+    /// Tracks the connection to a node until it responds to `message`, or until it receives the
+    /// message if no response is expected.
     pub(super) fn await_response(&mut self, node: NodeId, message: &Message) {
         let (Message::Request(request, header, _) | Message::Replica(request, header, _)) = message
         else {
@@ -139,7 +143,7 @@ impl Driver {
             Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
                 (true, &merge.route.forward_to[..])
             }
-            // Long polls are open all the time, and have a timeout of their own.
+            // Long polls are always open, and have their own timeout.
             Message::Request(_, _, Request::Notify(notify)) => (notify.publishes(), &[][..]),
             _ => (true, &[][..]),
         };
@@ -160,7 +164,7 @@ impl Driver {
         }
     }
 
-    /// Frames have arrived on a connection. Its timeout starts now, and not at the next check.
+    /// Restarts a connection's timeout when frames arrive, without waiting for the next check.
     pub(super) fn note_frames(&mut self, id: ConnectionId) {
         if let Some(tracker) = self.liveness.trackers.get_mut(&id)
             && let Some(link) = self.connections.get(id)
@@ -171,7 +175,7 @@ impl Driver {
 
     /// Probes all connections with a node. Their timeouts start at `since`.
     pub(super) fn probe(&mut self, node: NodeId, since: Instant) {
-        for (id, link) in self.connections.with(node) {
+        for (id, link) in self.connections.with_node(node) {
             let since = since.max(link.opened_at);
             self.liveness.track(id, &link.sender, since);
             link.sender.ping();
@@ -184,10 +188,12 @@ impl Driver {
         let Some(late) = now.checked_duration_since(self.liveness.check_at) else {
             return;
         };
-        let (keep_alive, max_idle) = (self.timers.keep_alive, self.timers.max_idle);
-        let (liveness, connections) = (&mut self.liveness, &self.connections);
-        let pings = liveness.ping_at <= now;
-        if pings {
+        let keep_alive = self.timers.keep_alive;
+        let max_idle = self.timers.max_idle;
+        let liveness = &mut self.liveness;
+        let connections = &self.connections;
+        let is_ping_due = liveness.ping_at <= now;
+        if is_ping_due {
             liveness.ping_at = now + keep_alive;
         }
         let monitored = self.node.monitored();
@@ -200,7 +206,8 @@ impl Driver {
             }
         }
         liveness.check_at = liveness.ping_at;
-        let (mut overdue, mut silent) = (Vec::new(), Vec::new());
+        let mut overdue = Vec::new();
+        let mut silent = Vec::new();
         liveness.trackers.retain(|id, tracker| {
             let Some(link) = connections.get(*id) else {
                 return false;
@@ -225,7 +232,7 @@ impl Driver {
                 return false;
             }
             liveness.check_at = liveness.check_at.min(timeout_at);
-            if pings {
+            if is_ping_due {
                 link.sender.ping();
                 if !tracker.is_overdue && now - tracker.last_seen >= keep_alive {
                     tracker.is_overdue = true;
@@ -234,8 +241,9 @@ impl Driver {
             }
             true
         });
-        // The peer's own connection times out together with this node's. So a peer that has only
-        // stalled finds it closed, and knows that it may have missed writes (rule R17).
+        // Make the peer's inbound connection time out together with the outbound one. A peer that
+        // merely stalled then finds its connection closed, and knows that it may have missed writes
+        // (rule R17).
         for (node, since) in overdue {
             self.probe(node, since);
         }

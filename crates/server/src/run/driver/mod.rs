@@ -91,19 +91,19 @@ use warnings::PeerWarnings;
 /// first responses.
 const EVENTS_PER_ITERATION_MAX: usize = 1024;
 
-/// An iteration begins no further event after this time. Each request has a budget, but those of
-/// many requests add up, and the connections of the node need the thread, too.
+/// The time budget for handling events in one iteration. Each request has its own budget, but those
+/// add up, and the node's connections need the thread too.
 const ITERATION_TIME_MAX: Duration = Duration::from_millis(5);
 
-/// An iteration begins no further request after new requests have taken this time. So admitted
-/// requests wait for a bounded amount of new work.
+/// The time budget for starting new requests in one iteration. It bounds how long admitted requests
+/// wait behind new work.
 const NEW_WORK_TIME_MAX: Duration = Duration::from_millis(2);
 
-/// How long pending requests may take after the node was asked to stop.
+/// How long pending requests may take to finish during shutdown.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How long a node that stops waits until its QUIC clients have closed their connections. They do
-/// so after one round trip. A client that hangs must not delay the stop.
+/// How long a stopping node waits for its QUIC clients to close their connections. They normally
+/// need one round trip, and a hung client must not delay the shutdown.
 const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// An iteration gives background work half the time that its events took, but at least this.
@@ -116,9 +116,9 @@ const HEARTBEAT: Duration = Duration::from_millis(200);
 pub(crate) struct DriverConfig {
     /// This node's name.
     pub(crate) name: String,
-    /// Its id.
+    /// This node's id.
     pub(crate) id: NodeId,
-    /// The nodes to dial. The task that dials subscribes to it.
+    /// The nodes to dial. The dialler task subscribes to this channel.
     pub(crate) roster: watch::Sender<Vec<NodeSpec>>,
     /// The other nodes of the live layouts, with the addresses in these layouts. Gossip does not
     /// change them.
@@ -126,19 +126,20 @@ pub(crate) struct DriverConfig {
     /// The version of the latest layout, and this node's address in it. The gossip task subscribes
     /// to them.
     pub(crate) local_info: watch::Sender<LocalGossipState>,
-    /// The settings of the frontends. Their limit on the requests of a client also applies to QUIC.
+    /// The frontend settings. Their per-client request limit also applies to QUIC clients.
     pub(crate) frontends: FrontendConfig,
     /// Requests that take longer than this are logged.
     pub(crate) slow_request_threshold: Option<Duration>,
-    /// The memory for the notifications of this node, in bytes.
+    /// The size of this node's notification backlog, in bytes.
     pub(crate) notify_backlog_bytes: usize,
-    /// This node's description in its files.
+    /// This node's description from its configuration files.
     pub(crate) own: NodeSpec,
-    /// The configured network. `None` if it follows the layouts.
+    /// The configured network profile. `None` selects it from the layouts.
     pub(crate) network: Option<Network>,
-    /// The node's endpoint, with the default timers. The driver keeps them equal to its own.
+    /// The QUIC endpoint. It starts with the default timers, and the driver keeps them in sync with
+    /// its own.
     pub(crate) endpoint: Endpoint,
-    /// The limit of the urgent frames that wait for all other nodes together, in bytes.
+    /// The limit on the total size of the urgent frames queued for all peers, in bytes.
     pub(crate) queued_bytes_max: usize,
     /// The node's data directory.
     pub(crate) data_dir: PathBuf,
@@ -146,12 +147,12 @@ pub(crate) struct DriverConfig {
     pub(crate) layout_file: PathBuf,
     /// Records in the data directory whether the node was shut down cleanly.
     pub(crate) marker: ShutdownMarker,
-    /// Notified once if the database fails with a transient error. The node is then asked to open
-    /// the database again.
+    /// Signalled once if the database fails with a transient error, which starts the wait to reopen
+    /// it.
     pub(crate) failed: Option<oneshot::Sender<()>>,
     /// Handles requests about certificates.
     pub(crate) certificates: CertificateHandle,
-    /// Notified to check the files of the HTTPS certificate.
+    /// Notified to reload the HTTPS certificate.
     pub(crate) check_https: Arc<Notify>,
     /// The flows whose requests the gateway sheds.
     pub(crate) saturated_flows: SaturatedFlows,
@@ -159,11 +160,11 @@ pub(crate) struct DriverConfig {
     pub(crate) throttled_clients: ThrottledClients,
     /// The limits on the requests of QUIC clients.
     pub(crate) request_limits: RequestLimits,
-    /// Which clients may do what.
+    /// The credentials for authorizing clients.
     pub(crate) access: CredentialCache,
     /// Records traces, if they are exported or logged.
     pub(crate) tracer: Option<Tracer>,
-    /// The backups that this node makes on schedule.
+    /// The status of this node's scheduled backups.
     pub(crate) backups: BackupReport,
     /// The other nodes of this process. `None` if there are none.
     pub(crate) colocated_nodes: Option<ColocatedNodes>,
@@ -173,7 +174,7 @@ pub(crate) struct Driver {
     node: Node,
     config: DriverConfig,
     readiness: Readiness,
-    /// The zero of the core's clock.
+    /// The instant at which the core's clock reads zero.
     origin: Instant,
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
@@ -189,9 +190,10 @@ pub(crate) struct Driver {
     extra_peers: SmallMap<NodeId, (NodeSpec, Instant)>,
     /// The other nodes of the cluster according to gossip, including nodes in no layout.
     gossip_members: Vec<Member>,
-    /// The computation of a layout, if one runs.
+    /// The layout computation in progress, if any.
     layout_task: JoinSet<LayoutJobResult>,
-    /// Requests that apply a layout, and since when they wait for that computation.
+    /// Requests to apply a layout that are waiting for `layout_task`, with the time they started
+    /// waiting.
     held_applies: Vec<(Instant, Input)>,
     /// Messages with a new layout, held back until the nodes in the first field are connected, or
     /// until the given time.
@@ -200,12 +202,12 @@ pub(crate) struct Driver {
     /// connections have changed.
     is_roster_stale: bool,
     pending: PendingRequests,
-    /// The time that is left for new requests in this iteration.
+    /// The remaining time budget for new requests in this iteration.
     new_work_time: Duration,
     overload: OverloadLog,
     /// The events that the last iteration had no time for.
     unhandled: VecDeque<Event>,
-    /// The notifications of this node.
+    /// This node's notification backlogs, for watches and pub/sub.
     backlogs: BacklogTable<Caller>,
     relayed: ForwardedRequests,
     outputs: Vec<Output>,
@@ -214,11 +216,12 @@ pub(crate) struct Driver {
     warnings: PeerWarnings,
     processes: PeerProcessTable,
     traffic: TrafficMeter,
-    /// Whether the node was asked to stop. It first lets its listeners poll the last messages.
+    /// Whether a stop was requested. Before draining, the node lets subscribers poll their last
+    /// messages.
     is_stopping: bool,
-    /// Set once the node drains: when it stops even if requests are pending.
+    /// Set once draining begins: the deadline at which the node stops even if requests are pending.
     stop_deadline: Option<Instant>,
-    /// Whether the node stops only to open its database again.
+    /// Whether the node is stopping only to reopen its database.
     is_reopening: bool,
     metrics: Arc<Metrics>,
     slow_log: SlowLog,
@@ -226,10 +229,10 @@ pub(crate) struct Driver {
     lifecycle: LifecycleLog,
     revocation: RevocationState,
     decommission: DecommissionState,
-    /// When the requests of frontend clients that are gone were last ended.
+    /// When the requests of disconnected frontend clients were last cancelled.
     swept: Instant,
-    /// Whether storage has finished tickets in this iteration. The core is notified only once,
-    /// because it then scans all parked requests.
+    /// Whether any prefetch completed in this iteration. The core is notified only once per
+    /// iteration, because each notification scans all parked requests.
     has_prefetched: bool,
 }
 
@@ -287,12 +290,12 @@ impl Driver {
         };
         driver.load_revocations();
         driver.refresh_roster();
-        driver.metrics.regions(&driver.node.region_links());
+        driver.metrics.update_regions(&driver.node.region_links());
         driver
     }
 
-    /// Runs until the node was asked to stop and no request is pending any more, but no longer than
-    /// [`DRAIN_TIME_MAX`] after it was asked. Calls `on_stop` when draining begins.
+    /// Runs the event loop until a stop is requested and the pending requests have drained, which
+    /// may take up to [`DRAIN_TIME_MAX`]. Calls `on_stop` when draining begins.
     pub(crate) async fn run(
         &mut self,
         events: &mut UnboundedReceiver<Event>,
@@ -325,26 +328,27 @@ impl Driver {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "event queue closed unexpectedly");
                 }
-                // The core wants to be woken now. Let all other tasks run once before that. Do not
-                // wait for the timer below, because it would fire up to a millisecond late.
+                // There is work to do now, so just let the other tasks run once. The timer below
+                // could fire up to a millisecond late.
                 () = tokio::task::yield_now(), if is_due || has_work => {}
                 () = timer.as_mut() => {}
             }
             let began = Instant::now();
-            let stopped = last_iteration.elapsed();
-            last_iteration += stopped;
-            if stopped > self.silence_max() + HEARTBEAT {
-                self.on_process_stall(stopped);
+            let since_last_iteration = last_iteration.elapsed();
+            last_iteration += since_last_iteration;
+            if since_last_iteration > self.silence_max() + HEARTBEAT {
+                self.on_process_stall(since_last_iteration);
             }
             self.unhandled.extend(batch.drain(..));
-            let arrived = self.unhandled.iter().find_map(Event::arrived);
+            let arrived = self.unhandled.iter().find_map(Event::arrival_time);
             while let Some(event) = self.unhandled.pop_front() {
                 self.on_event(event, began);
                 if began.elapsed() > ITERATION_TIME_MAX {
                     break;
                 }
             }
-            // Admitted work goes first. While some of it is left, only one new request begins.
+            // Admitted work has priority. While events remain unhandled, start only one new
+            // request.
             self.new_work_time = if self.unhandled.is_empty() {
                 NEW_WORK_TIME_MAX
             } else {
@@ -358,7 +362,7 @@ impl Driver {
             let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
             let mut yielded = Duration::ZERO;
             if arrived.is_some() && self.is_due() {
-                // The connections send first, so that no message waits for background work.
+                // Let the connections send first, so that no message waits for background work.
                 self.execute();
                 let yielded_at = Instant::now();
                 tokio::task::yield_now().await;
@@ -379,7 +383,7 @@ impl Driver {
             work.event_loop_lag_seconds
                 .0
                 .count_us(began.elapsed() - yielded);
-            if let Some(delay) = arrived.map(|at| at.elapsed()) {
+            if let Some(delay) = arrived.map(|arrival| arrival.elapsed()) {
                 work.queueing_delay_seconds.0.count_us(delay);
                 self.node.note_queueing_delay(delay);
             }
@@ -420,17 +424,18 @@ impl Driver {
         }
     }
 
-    /// Closes all connections, and waits up to this time until the peers have received everything.
-    pub(crate) async fn finish(&mut self, within: Duration) {
-        std::mem::take(&mut self.connections).finish(within).await;
+    /// Closes all connections, and waits up to `timeout` for the peers to receive the queued data.
+    pub(crate) async fn finish(&mut self, timeout: Duration) {
+        std::mem::take(&mut self.connections).finish(timeout).await;
     }
 
-    /// Whether the node stopped only to open its database again.
-    pub(crate) fn reopens(&self) -> bool {
+    /// Whether the node stopped only to reopen its database.
+    pub(crate) fn is_reopening(&self) -> bool {
         self.is_reopening
     }
 
-    /// Why the node has stopped, if its version does not know the feature level of its cluster.
+    /// Returns the error message if the node stopped because this version does not support the
+    /// cluster's feature level.
     pub(crate) fn unsupported_feature_level(&self) -> Option<String> {
         let level = self.node.unsupported_feature_level()?;
         Some(unsupported_feature_level(feature_levels(), level))
@@ -447,21 +452,26 @@ impl Driver {
 
     fn is_done(&self) -> bool {
         self.stop_deadline.is_some_and(|until| {
-            let left = until.saturating_duration_since(Instant::now());
-            let awaits_clients = left > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
+            let remaining = until.saturating_duration_since(Instant::now());
+            let awaits_clients = remaining > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
                 && self.connections.clients().next().is_some();
             let is_idle = self.pending.is_empty() && !self.revocation.is_saving();
-            left.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
+            remaining.is_zero() || (is_idle && self.node.is_drained() && !awaits_clients)
         })
     }
 
-    /// Sets the timer to the next time that the core wants to be woken. A running timer is never
-    /// moved to a later time, because firing too early is harmless. Otherwise nearly every request
-    /// would move the timer, because most requests end long before their deadline.
+    /// Sets the timer to the next wake-up time. A running timer is never postponed, because firing
+    /// early is harmless. Otherwise nearly every request would reset the timer, since most finish
+    /// long before their deadline.
     fn set_timer(&self, timer: std::pin::Pin<&mut Sleep>) {
         let admission = self.pending.admission.wake_at();
-        let next_wake = self.node.wake_at().into_iter().chain(admission).min();
-        let next_wake = next_wake.map(|at| self.origin + Duration::from_micros(at.0));
+        let next_wake = self
+            .node
+            .wake_at()
+            .into_iter()
+            .chain(admission)
+            .min()
+            .map(|at| self.origin + Duration::from_micros(at.0));
         let heartbeat = self.liveness.check_at().min(Instant::now() + HEARTBEAT);
         let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
         let wake_times = [next_wake, self.stop_deadline, deferred]
@@ -481,7 +491,8 @@ impl Driver {
         if let Some(tracer) = &mut self.config.tracer {
             tracer.on_input(&mut input);
         }
-        let (now, first_output) = (self.now(), self.outputs.len());
+        let now = self.now();
+        let first_output = self.outputs.len();
         let caller = match &input {
             Input::Request(caller, ..) => Some(*caller),
             _ => None,
@@ -493,34 +504,34 @@ impl Driver {
         }
     }
 
-    /// Whether the time has come at which the core wants to be woken.
+    /// Whether the core's next wake-up is due.
     fn is_due(&self) -> bool {
         self.node.wake_at().is_some_and(|at| at <= self.now())
     }
 
-    /// Lets the core handle its timers and its background work, for about this long at most.
+    /// Runs the core's timers and background work for up to about `time_max`.
     fn wake(&mut self, time_max: Duration) {
         let until = Instant::now() + time_max;
         while self.is_due() {
             let began = Instant::now();
             self.input(Input::Wake);
-            self.node.wake_took(began.elapsed());
+            self.node.record_wake_duration(began.elapsed());
             if Instant::now() >= until {
                 break;
             }
         }
     }
 
-    /// Handles an event of the iteration that `began` then.
+    /// Handles one event. `began` is the start time of the current iteration.
     fn on_event(&mut self, event: Event, began: Instant) {
         match event {
-            Event::Frames(id, frames, since, room) => {
+            Event::Frames(id, frames, since, permit) => {
                 self.note_frames(id);
                 let mut frames = frames.into_iter();
                 while let Some(frame) = frames.next() {
                     self.on_frame(id, &frame, since);
                     if frames.len() > 0 && began.elapsed() > ITERATION_TIME_MAX {
-                        let rest = Event::Frames(id, frames.collect(), since, room);
+                        let rest = Event::Frames(id, frames.collect(), since, permit);
                         return self.unhandled.push_front(rest);
                     }
                 }
@@ -562,7 +573,7 @@ impl Driver {
             Event::HostSample(sample) => {
                 self.end_abandoned_requests();
                 self.limit_send_queues();
-                self.relayed.end(None);
+                self.relayed.cancel_stale(None);
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
                 self.retry_saving_revocations();

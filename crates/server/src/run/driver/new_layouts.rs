@@ -12,7 +12,7 @@ use quorate_protocol::{
 use quorate_ring::{NodeId, NodeSpec};
 
 use super::Driver;
-use super::incoming::deduct_queue_time;
+use super::requests::deduct_queue_time;
 use super::roster::EXTRA_PEER_TIME;
 
 /// How long a new layout is held back until its new nodes are connected.
@@ -51,16 +51,16 @@ impl Driver {
         }
     }
 
-    /// Passes on the inputs whose nodes are connected or whose time is over.
+    /// Releases the deferred inputs whose nodes are now connected, or whose deadline has passed.
     pub(super) fn release_deferred(&mut self) {
         let now = Instant::now();
-        while let Some(at) = self.deferred.iter().position(|(missing, until, _)| {
+        while let Some(index) = self.deferred.iter().position(|(missing, until, _)| {
             *until <= now
                 || missing
                     .iter()
                     .all(|node| self.connections.is_dialled(*node))
         }) {
-            let (.., input) = self.deferred.remove(at);
+            let (.., input) = self.deferred.remove(index);
             self.input_when_computed(input);
         }
     }
@@ -77,14 +77,16 @@ impl Driver {
         self.held_applies.push((Instant::now(), input));
     }
 
-    /// The computation that the core would run for this input. A draining node rejects the request
-    /// without a computation.
+    /// Returns the layout computation that this input requires, if any. A draining node needs none,
+    /// because it rejects the request.
     pub(super) fn layout_job(&self, input: &Input) -> Option<LayoutJob> {
-        let job = self.node.layout_job(input);
-        job.filter(|_| self.stop_deadline.is_none())
+        if self.stop_deadline.is_some() {
+            return None;
+        }
+        self.node.layout_job(input)
     }
 
-    /// Submits the held requests again, unless their clients are gone or their time is over.
+    /// Resubmits the held requests, unless their clients have disconnected or they have timed out.
     pub(super) fn release_held_applies(&mut self) {
         for (since, mut input) in std::mem::take(&mut self.held_applies) {
             let Input::Request(caller, header, _) = &mut input else {

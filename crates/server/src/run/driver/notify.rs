@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::Driver;
 use super::requests::Responder;
 
-/// The requests that this node has passed to other nodes for its frontends.
+/// The notification requests that this node has forwarded to peers on behalf of its frontends.
 #[derive(Default)]
 pub(super) struct ForwardedRequests {
     requests: HashMap<RequestId, (NodeId, oneshot::Sender<Response>)>,
@@ -22,7 +22,8 @@ pub(super) struct ForwardedRequests {
 }
 
 impl ForwardedRequests {
-    /// The ids count down from the highest number. The core uses the lower half.
+    /// Registers a request, and returns its id. Ids count down from `u64::MAX`, because the core
+    /// uses the lower half.
     fn insert(&mut self, node: NodeId, response_to: oneshot::Sender<Response>) -> RequestId {
         self.count += 1;
         let id = RequestId(u64::MAX - self.count);
@@ -30,7 +31,8 @@ impl ForwardedRequests {
         id
     }
 
-    /// Passes a response to the frontend that waits for it. Returns all other messages.
+    /// Delivers a response to the frontend that is waiting for it. Any other message is returned
+    /// unchanged.
     pub(super) fn take_response(&mut self, message: Message) -> Option<Message> {
         match message {
             Message::Response(id, response) if id.0 >= u64::MAX - self.count => {
@@ -43,8 +45,9 @@ impl ForwardedRequests {
         }
     }
 
-    /// Ends the requests to a node whose connection is lost, and all abandoned requests.
-    pub(super) fn end(&mut self, lost: Option<NodeId>) {
+    /// Cancels all abandoned requests, and the requests to `lost`, a node whose connection was
+    /// lost.
+    pub(super) fn cancel_stale(&mut self, lost: Option<NodeId>) {
         self.requests
             .retain(|_, (node, response_to)| Some(*node) != lost && !response_to.is_closed());
     }
@@ -55,7 +58,7 @@ impl Driver {
         self.origin.elapsed()
     }
 
-    /// Handles a request of a listener: of this node, of another node, or of a QUIC client.
+    /// Handles a watch or pub/sub request from a local frontend, a peer, or a QUIC client.
     pub(super) fn on_notify_request(
         &mut self,
         response_to: Responder,
@@ -76,12 +79,13 @@ impl Driver {
             }
             (response_to, _) => response_to,
         };
-        let caller = self.add_uncounted(response_to);
+        let caller = self.add_uncounted_request(response_to);
         if node != self.config.id {
             let rejected = Response::Rejected(Rejection::NO_NODE);
             return self.outputs.push(Output::Response(caller, rejected));
         }
-        let (now, payer) = (self.uptime(), Principal::quota_owner(&header.principals));
+        let now = self.uptime();
+        let payer = Principal::quota_owner(&header.principals);
         let is_exhausted = self.backlogs.submit_as(now, payer, caller, request.action);
         if is_exhausted && let Some(payer) = payer {
             self.config
@@ -90,9 +94,9 @@ impl Driver {
         }
     }
 
-    /// Removes the buckets from a long poll that this QUIC client may not read. If it may read
-    /// none, all of them stay, and the check of the request rejects it.
-    pub(super) fn keep_readable(&self, client: &str, request: &mut Request) {
+    /// Removes the buckets that a QUIC client may not read from its long poll. If it may read none
+    /// of them, the poll is left unchanged, so that authorization rejects it.
+    pub(super) fn retain_readable_buckets(&self, client: &str, request: &mut Request) {
         if let Request::Notify(NotifyRequest { action, .. }) = request
             && let NotifyAction::LongPoll(poll) = action
             && poll.buckets.len() <= POLL_BUCKETS_MAX
@@ -110,11 +114,13 @@ impl Driver {
 
     /// Queues backlog responses, and reports the buckets with listeners to the core.
     pub(super) fn respond_to_notify_requests(&mut self) {
-        let (now, node) = (self.uptime(), &mut self.node);
+        let now = self.uptime();
+        let node = &mut self.node;
         let layout = node.described_layout();
         // Listeners poll only the nodes of this layout.
-        let is_unheard = layout.node(self.config.id).is_none();
-        self.backlogs.set_closed(self.is_stopping || is_unheard);
+        let is_outside_layout = layout.node(self.config.id).is_none();
+        self.backlogs
+            .set_closed(self.is_stopping || is_outside_layout);
         let responses = self
             .backlogs
             .responses(now, layout.version(), |b| node.generation_of(b));
@@ -124,7 +130,7 @@ impl Driver {
             }
             self.outputs.push(Output::Response(caller, response));
         }
-        if let Some(buckets) = self.backlogs.take_listened() {
+        if let Some(buckets) = self.backlogs.take_watched_buckets() {
             node.listen_to(buckets);
         }
     }

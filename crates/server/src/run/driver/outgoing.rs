@@ -15,7 +15,7 @@ use crate::run::event::ConnectionId;
 /// applied.
 pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::no_response(false, true);
 
-/// If not even a response of this size fits into a client's memory, its connection is closed.
+/// If a client's send queue cannot even take a response of this size, its connection is closed.
 const REJECTION_BYTES_MAX: usize = 128;
 
 impl Driver {
@@ -41,10 +41,11 @@ impl Driver {
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
                     Output::Changed(bucket, key) => self.on_changed(&bucket, key),
-                    Output::LimitReached(who, limit) => {
-                        self.config.throttled_clients.report(&who, limit)
+                    Output::LimitReached(client, limit) => {
+                        self.config.throttled_clients.report(&client, limit)
                     }
-                    // The tracer has seen the first. The driver does not ask for the second.
+                    // Only the tracer needs `LocalReplica`, and the driver does not enable
+                    // `Overwrite`.
                     Output::LocalReplica(_) | Output::Overwrite(_) => {}
                 }
             }
@@ -58,7 +59,7 @@ impl Driver {
     /// events.
     fn on_layout_event(&mut self, event: quorate_node::Event) {
         use quorate_node::Event as NodeEvent;
-        // This event repeats, so it is logged only now and then.
+        // This event repeats, so its log line is rate-limited.
         if event == NodeEvent::LayoutConflictDetected
             && !self.warnings.should_log(PeerWarning::InvalidLayouts, "")
         {
@@ -114,8 +115,12 @@ impl Driver {
             return;
         };
         let link = self.connections.get(id);
-        let may_send = |level| self.node.may_send(&message, level);
-        if link.is_some_and(|link| !link.sender.feature_level().is_some_and(may_send)) {
+        if let Some(link) = link
+            && !link
+                .sender
+                .feature_level()
+                .is_some_and(|level| self.node.may_send(&message, level))
+        {
             return;
         }
         self.await_response(node, &message);
@@ -155,7 +160,7 @@ impl Driver {
                 let rejected = Message::Reply(request, ReplicaReply::Rejected(rejection));
                 let _ = self.send_frame(id, rejected.encode());
             }
-            // The other node ends the requests at their deadlines.
+            // The peer will time these requests out by itself.
             Message::Abandon(_) => {}
         }
     }
@@ -186,8 +191,8 @@ impl Driver {
                     .work
                     .background_dropped_bytes
                     .inc_by(bytes as u64);
-                // Frames with the lowest priority are copies of writes. No request waits for them,
-                // so report only the others.
+                // Lowest-priority frames replicate writes that no request waits for, so only report
+                // an error for the others.
                 if priority == Priority::Low {
                     return Err(Rejection::Overloaded);
                 }

@@ -21,24 +21,29 @@ pub(super) struct OverloadLog {
 
 struct OverloadSample {
     rejected: u64,
-    /// Whether requests waited in admission control at its end.
+    /// Whether requests were queued in admission control at the end of this second.
     has_queue: bool,
 }
 
 impl Driver {
-    /// Passes on the state of admission control at the end of an iteration.
+    /// Publishes the state of admission control to the gateway and the core, at the end of an
+    /// iteration.
     pub(super) fn publish_overload(&mut self) {
-        let (now, admission) = (self.now(), &self.pending.admission);
+        let now = self.now();
+        let admission = &self.pending.admission;
         self.config.saturated_flows.set(admission.full_flows(now));
         if admission.is_overloaded(now) {
             self.node.note_overload();
         }
     }
 
-    /// Call this once a second. Returns `None` unless operators have to know of an overload.
+    /// Samples the load, and returns the overload status, or `None` if there is nothing to report.
+    /// Call this once a second.
     pub(super) fn measure_overload(&mut self) -> Option<OverloadStatus> {
-        let (now, total) = (self.now(), self.metrics.rejected_as_overloaded());
-        let (log, admission) = (&mut self.overload, &self.pending.admission);
+        let now = self.now();
+        let total = self.metrics.rejected_as_overloaded();
+        let log = &mut self.overload;
+        let admission = &self.pending.admission;
         let second = OverloadSample {
             rejected: total - std::mem::replace(&mut log.rejected_total, total),
             has_queue: admission.is_overloaded(now),
@@ -63,7 +68,7 @@ impl Driver {
             busiest_percent: log.busiest.map_or(0, |(_, percent)| percent),
             busiest_credential: log
                 .busiest
-                .and_then(|(flow, _)| self.config.access.name_of(flow)),
+                .and_then(|(flow, _)| self.config.access.credential_name(flow)),
         })
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! A copy of a node's files includes the node's certificate, so both processes connect to the
 //! others as the same node. Responses then go to either process, and their storage reports
-//! contradict each other. Each open store has a random number, which the node sends on each
-//! connection (`CommitReport`). If a second number arrives from another address while the first
-//! process is still connected, one of the two is rejected. It is the second process, unless this
-//! node has dialled that one itself.
+//! contradict each other. To detect this, a node picks a random process id whenever it opens its
+//! store, and sends it on each connection (`CommitReport`). If a second id arrives from another
+//! address while the first process is still connected, the second process is rejected, unless it is
+//! the one that this node dialled.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ const INCIDENT_GAP_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PeerProcess {
     node: NodeId,
-    /// The random number of the process's open store.
+    /// The random id that the process picked when it opened its store.
     open: u128,
     from: SocketAddr,
 }
@@ -45,13 +45,13 @@ struct NodeIdConflictState {
     at: SocketAddr,
 }
 
-/// The decision about a process that sent its number.
+/// The decision about a process that has sent its id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ProcessAdmission {
     /// The process is accepted as the node.
     Accepted,
-    /// The process is accepted as the node. The process of the given connection is not the node, or
-    /// has ended.
+    /// The process is accepted as the node, and replaces the duplicate or exited process on the
+    /// given connection.
     Replaces(ConnectionId, SocketAddr),
     /// Rejected: the process at the given address is the node.
     Rejected(SocketAddr),
@@ -63,16 +63,18 @@ impl PeerProcessTable {
         self.known.remove(&id);
     }
 
-    /// Decides whether a process that sent its number is accepted as the node. `dialled` is the
-    /// address at which this node has dialled that peer, if it is connected.
+    /// Decides whether to accept a process as its node. `dialled` is the address of this node's
+    /// outbound connection to that peer, if there is one.
     fn check(
         &mut self,
         id: ConnectionId,
         process: PeerProcess,
         dialled: Option<SocketAddr>,
     ) -> ProcessAdmission {
-        let is_duplicate = |p: &PeerProcess| p.node == process.node && p.open != process.open;
-        let duplicate = self.known.iter().find(|(_, p)| is_duplicate(p));
+        let duplicate = self
+            .known
+            .iter()
+            .find(|(_, known)| known.node == process.node && known.open != process.open);
         let Some((&other, &PeerProcess { from, .. })) = duplicate else {
             self.known.insert(id, process);
             return ProcessAdmission::Accepted;
@@ -88,23 +90,23 @@ impl PeerProcessTable {
         ProcessAdmission::Rejected(from)
     }
 
-    /// Records the rejection of a node's second process at this address.
-    fn reject(&mut self, node: NodeId, at: SocketAddr, now: Instant) {
-        let rejections = self.rejected.entry(node);
-        let rejections = rejections.or_insert(NodeIdConflictState {
+    /// Records the rejection of a node's second process at `address`.
+    fn reject(&mut self, node: NodeId, address: SocketAddr, now: Instant) {
+        let rejections = self.rejected.entry(node).or_insert(NodeIdConflictState {
             first: now,
             last: now,
-            at,
+            at: address,
         });
         if now.duration_since(rejections.last) > INCIDENT_GAP_MAX {
             rejections.first = now;
         }
-        (rejections.last, rejections.at) = (now, at);
+        rejections.last = now;
+        rejections.at = address;
     }
 
-    /// The addresses of second processes, by node. Omits processes that were rejected for no longer
-    /// than `at_least`. A node that was restarted at another address is also rejected, until its
-    /// old connection times out.
+    /// Returns the addresses of duplicate processes that have been rejected for longer than
+    /// `at_least`. The threshold excludes a node that merely restarted at another address, which is
+    /// also rejected until its old connection times out.
     fn duplicates(
         &self,
         now: Instant,
@@ -119,9 +121,9 @@ impl PeerProcessTable {
 }
 
 impl Driver {
-    /// Checks the process number in a node's request, if it contains one. Returns false if another
-    /// process is that node. The connection is closed then, and the caller must ignore the request.
-    pub(super) fn is_only_process(
+    /// Checks the process id in a peer's request, if it has one. Returns false if the sender is a
+    /// duplicate, in which case its connection is closed and the caller must ignore the request.
+    pub(super) fn admit_peer_process(
         &mut self,
         id: ConnectionId,
         node: NodeId,
@@ -140,15 +142,16 @@ impl Driver {
         };
         let dialled = self.connections.dialled(node).and_then(address);
         let process = PeerProcess { node, open, from };
-        let (rejected, stays, rejected_at) = match self.processes.check(id, process, dialled) {
+        let (rejected, accepted_at, rejected_at) = match self.processes.check(id, process, dialled)
+        {
             ProcessAdmission::Accepted => return true,
-            ProcessAdmission::Replaces(other, at) => (other, from, at),
-            ProcessAdmission::Rejected(at) => (id, at, from),
+            ProcessAdmission::Replaces(other, replaced) => (other, from, replaced),
+            ProcessAdmission::Rejected(existing) => (id, existing, from),
         };
         let name = self.peers.get(&node).cloned().unwrap_or_default();
-        let why = format!("duplicate node identity: {name} is already running at {stays}");
-        self.close_connection(rejected, &why);
-        if stays == rejected_at {
+        let reason = format!("duplicate node identity: {name} is already running at {accepted_at}");
+        self.close_connection(rejected, &reason);
+        if accepted_at == rejected_at {
             // The node has restarted. If this node had dialled the new process before the last
             // timeout, a probe would have closed the connection of the old one by now.
             if let Some(id) = self.connections.dialled(node)
@@ -167,7 +170,7 @@ impl Driver {
             {
                 tracing::warn!(
                     node = name,
-                    at = %stays,
+                    at = %accepted_at,
                     rejected = %rejected_at,
                     "duplicate node identity, second process rejected; enroll each node \
                      separately with `quorate enroll`"
@@ -183,12 +186,12 @@ impl Driver {
         self.processes.duplicates(Instant::now(), at_least)
     }
 
-    /// The same processes, as entries for the cluster status.
+    /// Returns the duplicate processes as entries for the cluster status.
     pub(super) fn duplicate_processes(&self) -> impl Iterator<Item = NonMember> {
-        self.duplicates().map(|(node, at)| NonMember {
+        self.duplicates().map(|(node, address)| NonMember {
             id: node,
             name: self.peers.get(&node).cloned().unwrap_or_default(),
-            quic: at.to_string(),
+            quic: address.to_string(),
             is_duplicate: true,
             http: String::new(),
             has_left: false,
@@ -212,7 +215,9 @@ mod tests {
     fn the_second_process_of_a_node_is_rejected_while_the_first_is_connected() {
         let mut all = PeerProcessTable::default();
         let [first, copy] = [process(1, 7403), process(2, 7503)];
-        let (one, two, three) = (ConnectionId(1), ConnectionId(2), ConnectionId(3));
+        let one = ConnectionId(1);
+        let two = ConnectionId(2);
+        let three = ConnectionId(3);
         assert_eq!(all.check(one, first, None), ProcessAdmission::Accepted);
         assert_eq!(all.check(one, first, None), ProcessAdmission::Accepted);
         assert_eq!(
@@ -227,7 +232,7 @@ mod tests {
             all.check(three, other_node, None),
             ProcessAdmission::Accepted
         );
-        // Once the first process has ended, the number may come from another address.
+        // Once the first process has exited, the node may connect from another address.
         all.remove(one);
         assert_eq!(all.check(two, copy, None), ProcessAdmission::Accepted);
         // The process that this node dialled itself takes precedence, whichever came first.
@@ -241,7 +246,8 @@ mod tests {
     fn a_node_may_be_restarted_at_once() {
         let mut all = PeerProcessTable::default();
         let [before, after] = [process(1, 7403), process(2, 7403)];
-        let (one, two) = (ConnectionId(1), ConnectionId(2));
+        let one = ConnectionId(1);
+        let two = ConnectionId(2);
         assert_eq!(
             all.check(one, before, Some(before.from)),
             ProcessAdmission::Accepted

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use quorate_protocol::{MaintenanceStatus, MaintenanceTask};
 
-/// The time between two lines about the progress.
+/// The interval between progress log lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The recovery in progress. Each keyspace has its own partitions.
 #[derive(Default)]
 pub(super) struct RecoveryLog {
-    /// The partitions that have recovered. They are counted, because a small recovery can begin and
-    /// end between two checks.
+    /// The number of recovered partitions. It is counted from events, because a small recovery can
+    /// start and finish between two checks.
     recovered: u64,
-    /// The uptime at which the beginning was logged.
+    /// The uptime at which the start of the recovery was logged.
     began: Option<Duration>,
-    /// The uptime at the latest line.
+    /// The uptime at which the latest line was logged.
     logged: Duration,
 }
 
@@ -28,7 +28,7 @@ enum RecoveryEvent {
 }
 
 impl RecoveryLog {
-    /// A partition has recovered.
+    /// Counts a recovered partition.
     pub(super) fn count_partition(&mut self) {
         self.recovered += 1;
     }
@@ -65,10 +65,12 @@ impl RecoveryLog {
     }
 
     fn advance(&mut self, uptime: Duration, remaining: u64) -> Vec<RecoveryEvent> {
-        let (mut lines, recovered) = (Vec::new(), self.recovered);
+        let mut lines = Vec::new();
+        let recovered = self.recovered;
         let partitions = recovered + remaining;
         if self.began.is_none() && partitions > 0 {
-            (self.began, self.logged) = (Some(uptime), uptime);
+            self.began = Some(uptime);
+            self.logged = uptime;
             lines.push(RecoveryEvent::Started { partitions });
         }
         let Some(began) = self.began else {

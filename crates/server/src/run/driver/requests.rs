@@ -15,7 +15,6 @@ use tokio::sync::oneshot;
 use super::Driver;
 use super::audit::AccessTableSnapshot;
 use super::client_limits::{RESERVE_READ_BYTES_MIN, ReadMemoryUsage};
-use super::incoming::deduct_queue_time;
 use super::outgoing::OUTCOME_UNKNOWN;
 use crate::observe::metrics::{Operation, SetMetric as _};
 use crate::run::event::ConnectionId;
@@ -23,16 +22,16 @@ use crate::run::event::ConnectionId;
 /// A longer sync is a write stall, which counts as overload.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// If at least half of `requests_max` are pending, the requests of clients that are gone are ended
-/// this often. Otherwise a client that reconnects again and again could take all places. Each time
-/// costs a look at every pending request.
+/// How often the requests of disconnected clients are cancelled while at least half of
+/// `requests_max` are pending. Otherwise a client that keeps reconnecting could take every slot.
+/// Each sweep scans all pending requests.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of the response.
 pub(super) enum Responder {
     Frontend {
         response_to: oneshot::Sender<Response>,
-        /// Whether the node itself asks.
+        /// Whether this is one of the node's internal requests.
         /// See [`FrontendRequest`](crate::run::event::FrontendRequest).
         is_own: bool,
     },
@@ -41,7 +40,7 @@ pub(super) enum Responder {
         request: RequestId,
         writes: bool,
         audit: Option<audit::Entry>,
-        /// The request's part of its credential's limit. `None` for a node.
+        /// The request's share of its credential's limit. `None` for requests from peers.
         share: Option<ResourcePermit>,
         /// The memory for a response that must not be dropped.
         reserved: Option<Reservation>,
@@ -49,24 +48,24 @@ pub(super) enum Responder {
 }
 
 impl Responder {
-    /// Whether it is a frontend client that is gone.
+    /// Whether the requester is a frontend client that has disconnected.
     fn is_abandoned(&self) -> bool {
         matches!(self, Responder::Frontend { response_to, .. } if response_to.is_closed())
     }
 }
 
-/// A request of a client of this node that has no response yet.
+/// A client request that is awaiting its response.
 struct PendingRequest {
     response_to: Responder,
     /// `None` if the metrics do not count the request.
     operation: Option<Operation>,
-    /// When it arrived.
+    /// When the request arrived.
     since: Instant,
     permit: Option<Permit>,
-    /// Its contribution to [`ReadMemoryUsage`].
+    /// The request's contribution to [`ReadMemoryUsage`].
     read: Option<(Flow, usize)>,
     reads_access_table: bool,
-    /// Whether it counts against the request limit of its connection.
+    /// Whether the request counts against its connection's request limit.
     is_charged: bool,
 }
 
@@ -81,27 +80,27 @@ impl PendingRequest {
     }
 }
 
-/// A request that the core does not know yet.
+/// A request that has not been passed to the core yet.
 pub(super) struct IncomingRequest {
     caller: Caller,
     header: Header,
     request: Request,
-    /// When it arrived.
+    /// When the request arrived.
     since: Instant,
     /// `None` for the node's own requests and for commands, which need no response memory.
     flow: Option<Flow>,
 }
 
-/// All requests of clients of this node that have no response yet.
+/// All client requests on this node that are awaiting a response.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     requests: HashMap<Caller, PendingRequest>,
-    /// How many of them each QUIC client has.
+    /// The number of pending requests per QUIC client connection.
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
     pub(super) reads: ReadMemoryUsage,
     pub(super) last_access_table: AccessTableSnapshot,
-    /// Each request has the time at which it was queued there.
+    /// The admission queue. Each request is stored with its enqueue time.
     pub(super) admission: AdmissionController<(Time, IncomingRequest)>,
 }
 
@@ -118,7 +117,7 @@ impl PendingRequests {
         self.requests.contains_key(&caller)
     }
 
-    /// Adds a request, and returns the number by which the core knows it.
+    /// Adds a request, and returns the [`Caller`] id that identifies it to the core.
     fn insert(&mut self, request: PendingRequest) -> Caller {
         self.last_caller += 1;
         let caller = Caller(self.last_caller);
@@ -135,8 +134,8 @@ impl PendingRequests {
         Some(request)
     }
 
-    /// How many requests a QUIC client has.
-    pub(super) fn of_connection(&self, id: ConnectionId) -> usize {
+    /// Returns the number of pending requests on a QUIC client's connection.
+    pub(super) fn count_for_connection(&self, id: ConnectionId) -> usize {
         self.by_connection.get(&id).copied().unwrap_or(0)
     }
 
@@ -154,34 +153,33 @@ impl PendingRequests {
         }
     }
 
-    /// Removes those requests of a QUIC client whose ids are wanted.
+    /// Removes the requests of a QUIC client whose ids match `should_remove`.
     pub(super) fn remove_client(
         &mut self,
         id: ConnectionId,
-        is_wanted: impl Fn(RequestId) -> bool,
+        should_remove: impl Fn(RequestId) -> bool,
     ) -> BTreeSet<Caller> {
         self.remove_all(|response_to| match response_to {
             Responder::Client {
                 connection,
                 request,
                 ..
-            } => *connection == id && is_wanted(*request),
+            } => *connection == id && should_remove(*request),
             Responder::Frontend { .. } => false,
         })
     }
 
-    /// Removes the requests of frontend clients that are gone.
+    /// Removes the requests of disconnected frontend clients.
     fn remove_abandoned(&mut self) -> BTreeSet<Caller> {
         self.remove_all(Responder::is_abandoned)
     }
 
-    /// Removes requests whose clients are gone, and returns the numbers by which the core knows
-    /// them.
+    /// Removes the matching requests, releases their resources, and returns their [`Caller`] ids.
     fn remove_all(&mut self, is_unneeded: impl Fn(&Responder) -> bool) -> BTreeSet<Caller> {
-        let removed = self
+        let removed: Vec<_> = self
             .requests
-            .extract_if(|_, request| is_unneeded(&request.response_to));
-        let removed: Vec<_> = removed.collect();
+            .extract_if(|_, request| is_unneeded(&request.response_to))
+            .collect();
         let callers = removed.iter().map(|(caller, _)| *caller).collect();
         for (_, request) in removed {
             self.release(&request);
@@ -193,8 +191,20 @@ impl PendingRequests {
     }
 }
 
+/// Subtracts the time that a request spent queued from its timeout. Returns false if no time
+/// remains, in which case the sender has already given up.
+pub(super) fn deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
+    let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
+    // 0 means the default deadline, or none.
+    if header.timeout_ms == 0 || waited_ms == 0 {
+        return true;
+    }
+    header.timeout_ms = header.timeout_ms.saturating_sub(waited_ms);
+    header.timeout_ms > 0
+}
+
 impl Driver {
-    /// Ends the requests of frontend clients that have closed their connections.
+    /// Cancels the requests of frontend clients that have disconnected.
     pub(super) fn end_abandoned_requests(&mut self) {
         self.swept = Instant::now();
         let abandoned = self.pending.remove_abandoned();
@@ -203,8 +213,7 @@ impl Driver {
         }
     }
 
-    /// Handles a request of a client of this node. The request has waited in the queue since
-    /// `since`.
+    /// Handles a client request that has been queued since `since`.
     pub(super) fn submit(
         &mut self,
         response_to: Responder,
@@ -241,80 +250,88 @@ impl Driver {
             reads_access_table: AccessTableSnapshot::is_read_by(&header, &request),
             is_charged: true,
         });
-        let demand = RequestCost::of(origin.flow, &header, &request).filter(|_| !is_own);
-        if demand.is_some() && header.timeout_ms == 0 {
+        let cost = if is_own {
+            None
+        } else {
+            RequestCost::of(origin.flow, &header, &request)
+        };
+        if cost.is_some() && header.timeout_ms == 0 {
             // The wait counts against the default timeout, too.
             header.timeout_ms = self.node.default_timeout().as_millis() as u32;
         }
         let flow = (!is_own && !header.is_admin).then_some(origin.flow);
-        let new = IncomingRequest {
+        let incoming = IncomingRequest {
             caller,
             header,
             request,
             since,
             flow,
         };
-        let Some(demand) = demand else {
-            return self.begin(new);
+        let Some(cost) = cost else {
+            return self.begin(incoming);
         };
         let now = self.now();
-        let demand = demand.with_frontend_time(origin.frontend_time);
-        self.pending.admission.push(now, demand, (now, new));
+        let cost = cost.with_frontend_time(origin.frontend_time);
+        self.pending.admission.push(now, cost, (now, incoming));
     }
 
     /// Carries out the decisions of admission control.
     pub(super) fn admit(&mut self) {
         loop {
-            let (now, may_begin) = (self.now(), !self.new_work_time.is_zero());
+            let now = self.now();
+            let may_begin = !self.new_work_time.is_zero();
             let Some(verdict) = self.pending.admission.poll(now, may_begin) else {
                 return;
             };
             match verdict {
-                AdmissionDecision::Admitted((queued_at, new), permit) => {
-                    let pending = self.pending.requests.get_mut(&new.caller);
-                    let Some(pending) = pending.filter(|one| !one.response_to.is_abandoned())
+                AdmissionDecision::Admitted((queued_at, incoming), permit) => {
+                    let pending = self.pending.requests.get_mut(&incoming.caller);
+                    let Some(pending) =
+                        pending.filter(|request| !request.response_to.is_abandoned())
                     else {
                         self.pending.admission.cancel(permit);
-                        self.pending.remove(new.caller);
+                        self.pending.remove(incoming.caller);
                         continue;
                     };
                     pending.permit = Some(permit);
                     let waited = now.since(queued_at);
                     self.metrics.work.admission_delay_seconds.0.count_us(waited);
-                    self.begin(new);
+                    self.begin(incoming);
                     self.new_work_time = self.new_work_time.saturating_sub(self.now().since(now));
                 }
-                AdmissionDecision::Shed((_, new)) => {
+                AdmissionDecision::Shed((_, incoming)) => {
                     self.metrics.delays.requests_shed.inc();
-                    self.respond(new.caller, Response::Rejected(Rejection::Overloaded));
+                    self.respond(incoming.caller, Response::Rejected(Rejection::Overloaded));
                 }
             }
         }
     }
 
-    /// Whether queued requests have only lacked time in this iteration.
+    /// Whether requests are still queued after this iteration's time budget for new work ran out.
     pub(super) fn has_requests_to_begin(&self) -> bool {
         self.new_work_time.is_zero() && self.pending.admission.has_queued()
     }
 
-    /// Charges the time of an input to the request that it has begun, or else to the requests that
-    /// it has responded. The input `began` then, and its outputs begin at `first_output`.
+    /// Charges the processing time of an input to the request that it started, or else to the
+    /// requests that it completed. `began` is when processing started, and `first_output` is the
+    /// index of the input's first output.
     pub(super) fn charge_input(&mut self, began: Time, begun: Option<Caller>, first_output: usize) {
-        let outputs = self.outputs[first_output..].iter();
-        let responded = outputs.filter_map(|output| match output {
-            Output::Response(caller, _) if begun.is_none() => Some(*caller),
-            _ => None,
-        });
+        let responded = self.outputs[first_output..]
+            .iter()
+            .filter_map(|output| match output {
+                Output::Response(caller, _) if begun.is_none() => Some(*caller),
+                _ => None,
+            });
         let callers = responded.chain(begun);
         let count = callers.clone().count() as u32;
         if count == 0 {
             return;
         }
-        let each = self.now().since(began) / count;
+        let time_per_request = self.now().since(began) / count;
         for caller in callers {
             let request = self.pending.requests.get(&caller);
             if let Some(permit) = request.and_then(|request| request.permit.as_ref()) {
-                self.pending.admission.charge(permit, each);
+                self.pending.admission.charge(permit, time_per_request);
             }
         }
     }
@@ -335,8 +352,8 @@ impl Driver {
         self.metrics.work.concurrency_limit.report(limit);
     }
 
-    /// Adds a pending request that neither the metrics nor its connection's limit count.
-    pub(super) fn add_uncounted(&mut self, response_to: Responder) -> Caller {
+    /// Adds a pending request that is excluded from the metrics and from its connection's limit.
+    pub(super) fn add_uncounted_request(&mut self, response_to: Responder) -> Caller {
         self.pending.insert(PendingRequest {
             response_to,
             operation: None,
@@ -349,21 +366,22 @@ impl Driver {
     }
 
     /// Passes a request to the core, unless its timeout has expired or the response memory is full.
-    fn begin(&mut self, new: IncomingRequest) {
+    fn begin(&mut self, incoming: IncomingRequest) {
         let IncomingRequest {
             caller,
             mut header,
             request,
             since,
             flow,
-        } = new;
+        } = incoming;
         // Values stay in memory until their clients have received them. So reject a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.frontends.limits.response_memory_max();
         let read_bytes = self.node.storage().read_bytes_in_use();
-        let reader = flow.filter(|_| is_get);
-        // The reserve applies early, because the memory may fill up during a prefetch.
+        let reader = if is_get { flow } else { None };
+        // Light flows switch to the reserve early, because the memory may fill up during a
+        // prefetch.
         let uses_reserve = read_bytes >= response_bytes_max / 2
             && reader.is_some_and(|flow| self.pending.reads.is_light(flow));
         header.uses_response_memory = reader.is_some() && !uses_reserve;
@@ -372,7 +390,7 @@ impl Driver {
             self.pending.reads.rejected = reader;
         }
         if is_memory_full || !deduct_queue_time(&mut header, since.elapsed()) {
-            // Nothing was done for this request.
+            // The request had no effect, so it is safe to reject.
             let rejected = Response::Rejected(Rejection::Overloaded);
             self.outputs.push(Output::Response(caller, rejected));
             return;
@@ -409,15 +427,15 @@ impl Driver {
             let now = self.now();
             self.pending.admission.finish(now, permit, &response);
         }
-        let took = waiting.since.elapsed();
+        let duration = waiting.since.elapsed();
         if let Some(operation) = waiting.operation {
-            self.metrics.responded(operation, took, &response);
+            self.metrics.record_response(operation, duration, &response);
         }
         if waiting.reads_access_table {
             self.pending.last_access_table.update(&response);
         }
         match waiting.response_to {
-            // The client may be gone.
+            // The client may have disconnected.
             Responder::Frontend { response_to, .. } => drop(response_to.send(response)),
             Responder::Client {
                 connection,
@@ -440,13 +458,13 @@ impl Driver {
                     rates.charge_bytes(name, frame.len());
                 }
                 if let Err(rejection) = self.send_reserved(connection, frame, reserved) {
-                    let instead = if writes {
+                    let replacement = if writes {
                         Response::QuorumTimeout(OUTCOME_UNKNOWN)
                     } else {
                         Response::Rejected(rejection)
                     };
-                    let _ =
-                        self.send_frame(connection, Message::Response(request, instead).encode());
+                    let _ = self
+                        .send_frame(connection, Message::Response(request, replacement).encode());
                 }
             }
         }
@@ -456,6 +474,23 @@ impl Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queue_time_is_deducted_from_the_timeout() {
+        let remaining_ms = |timeout_ms: u32, waited_ms: u64| {
+            let mut header = Header {
+                timeout_ms,
+                ..Header::default()
+            };
+            let has_time = deduct_queue_time(&mut header, Duration::from_millis(waited_ms));
+            has_time.then_some(header.timeout_ms)
+        };
+        assert_eq!(remaining_ms(100, 0), Some(100));
+        assert_eq!(remaining_ms(100, 99), Some(1));
+        assert_eq!(remaining_ms(100, 100), None);
+        assert_eq!(remaining_ms(100, u64::MAX / 2), None);
+        assert_eq!(remaining_ms(0, 5_000), Some(0), "no deadline");
+    }
 
     #[test]
     fn requests_are_counted_for_each_connection_until_they_end() {
@@ -482,8 +517,9 @@ mod tests {
         begin(1, 2);
         begin(1, 3);
         begin(2, 1);
-        let counts =
-            |pending: &PendingRequests| [1, 2].map(|id| pending.of_connection(ConnectionId(id)));
+        let counts = |pending: &PendingRequests| {
+            [1, 2].map(|id| pending.count_for_connection(ConnectionId(id)))
+        };
         assert_eq!(counts(&pending), [3, 1]);
         assert!(pending.remove(first).is_some());
         assert!(pending.remove(first).is_none());

@@ -30,20 +30,20 @@ use crate::run::revocations::{
 /// The driver's state for the revocation list.
 #[derive(Default)]
 pub(super) struct RevocationState {
-    /// The claims of members that this node is revoked, as last copied from the endpoint.
+    /// Notices from members that this node is revoked, as last copied from the endpoint.
     notices: Vec<RevocationNotice>,
     /// Whether the list or the notices have changed since the last save began.
     needs_save: bool,
     /// The save in progress, if any.
     pub(super) save_task: JoinSet<Result<(), String>>,
     has_save_failed: bool,
-    /// The requests that wait for the disk, each with its additions.
+    /// The revoke requests that are waiting for a save, each with the revocations that it added.
     unconfirmed: Vec<(Caller, Revocations)>,
     /// The peers with an announcement that this node has not adopted completely.
     ignored_peers: BTreeSet<NodeId>,
     /// The latest layout version and the live members when they were last checked.
     trusted: (u64, BTreeSet<u64>),
-    /// The version of the layout in force when the history was last read.
+    /// The current layout's version when the layout history was last read.
     history_version: u64,
     /// The nodes of all remembered layouts, each with the generation that follows its last layout.
     past_members: SmallMap<NodeId, (NodeSpec, u64)>,
@@ -56,7 +56,7 @@ impl RevocationState {
     }
 }
 
-/// The frame that announces revocations. `None` if there are none.
+/// Encodes the frame that announces revocations, or returns `None` if there are none.
 fn announcement(revoked: Revocations) -> Option<Bytes> {
     if revoked.is_empty() {
         return None;
@@ -66,7 +66,7 @@ fn announcement(revoked: Revocations) -> Option<Bytes> {
 }
 
 impl Driver {
-    /// Call this before the endpoint accepts its first connection.
+    /// Loads the saved revocations. Call this before the endpoint accepts its first connection.
     pub(super) fn load_revocations(&mut self) {
         let saved = saved_revocations(&self.config.data_dir);
         self.config.endpoint.revoke(&saved);
@@ -99,8 +99,9 @@ impl Driver {
         peers
     }
 
-    /// A client's generation supersedes its earlier ones. Otherwise a number that an operator has
-    /// chosen too high would escape the next revocation. Fails if it is far above the known one.
+    /// Revokes all generations of a client certificate below the one presented. Otherwise a
+    /// certificate issued with too high a generation would escape the next revocation. Fails if the
+    /// generation is far above the known one.
     pub(super) fn revoke_earlier_generations(&mut self, peer: &PeerName) -> Result<(), String> {
         if let Identity::Client(name) = &peer.identity {
             let mut earlier = Revocations::default();
@@ -117,7 +118,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Sends all revocations that this peer may know.
+    /// Sends the revocation list to a peer. Clients receive only the revoked nodes.
     pub(super) fn send_revocations(&self, sender: &Sender) {
         let all = self.config.endpoint.revocations();
         let revoked = if matches!(sender.peer(), Identity::Client(_)) {
@@ -151,7 +152,7 @@ impl Driver {
     pub(super) fn sync_revocation_sources(&mut self) {
         let nodes = self.node.layouts().all().flat_map(|layout| layout.nodes());
         let live = nodes.filter(|node| self.is_live_member(node.id));
-        let members = BTreeSet::from_iter(live.map(|node| node.id.0));
+        let members: BTreeSet<_> = live.map(|node| node.id.0).collect();
         let trusted = (self.layout_version(), members);
         if trusted == self.revocation.trusted {
             return;
@@ -161,7 +162,8 @@ impl Driver {
         let request = Message::Request(RequestId(0), Header::default(), Request::Revocations);
         let frame = request.encode();
         for node in std::mem::take(&mut self.revocation.ignored_peers) {
-            // Otherwise the next connection begins with the list.
+            // Without a connection there is nothing to do, because each new connection starts with
+            // the full list.
             if let Some(id) = self.connections.dialled(node) {
                 let _ = self.send_frame(id, frame.clone());
             }
@@ -186,8 +188,9 @@ impl Driver {
         self.config.endpoint.revoke(&new);
         self.config.access.revoke(&new);
         self.revocation.needs_save = true;
-        let links = self.connections.iter();
-        let links: Vec<(ConnectionId, bool)> = links
+        let links: Vec<(ConnectionId, bool)> = self
+            .connections
+            .iter()
             .map(|(id, link)| (*id, link.sender.peer_name().is_revoked(&new)))
             .collect();
         for (id, is_revoked) in links {
@@ -228,7 +231,7 @@ impl Driver {
         for (caller, new) in std::mem::take(&mut self.revocation.unconfirmed) {
             let response = match result {
                 Ok(()) => Response::Revocations(Box::new(new)),
-                Err(why) => Response::Rejected(Rejection::InvalidArgument(why.clone())),
+                Err(reason) => Response::Rejected(Rejection::InvalidArgument(reason.clone())),
             };
             self.outputs.push(Output::Response(caller, response));
         }
@@ -239,7 +242,7 @@ impl Driver {
         state.needs_save |= state.has_save_failed && state.save_task.is_empty();
     }
 
-    /// Adopts revocations if they are valid by this node's layouts.
+    /// Validates revocations against this node's layouts, and adopts them if they are valid.
     fn try_revoke(&mut self, new: &Revocations) -> Result<(), String> {
         let knows_layout = self.node.state() != LifecycleState::Waiting;
         let layouts = knows_layout.then(|| self.node.layouts());
@@ -252,17 +255,17 @@ impl Driver {
     pub(super) fn on_revoke(&mut self, response_to: Responder, revoked: &Revocations) {
         let known = self.config.endpoint.revocations();
         let new = revoked.without(&known);
-        if let Err(why) = check_capacity(&new, &known).and_then(|()| self.try_revoke(&new)) {
+        if let Err(reason) = check_capacity(&new, &known).and_then(|()| self.try_revoke(&new)) {
             return self.respond_now(
                 response_to,
-                Response::Rejected(Rejection::InvalidArgument(why)),
+                Response::Rejected(Rejection::InvalidArgument(reason)),
             );
         }
         self.retry_saving_revocations();
         if !self.revocation.is_saving() {
             return self.respond_now(response_to, Response::Revocations(Box::new(new)));
         }
-        let caller = self.add_uncounted(response_to);
+        let caller = self.add_uncounted_request(response_to);
         let waiting = &mut self.revocation.unconfirmed;
         waiting.retain(|(caller, _)| self.pending.contains(*caller));
         waiting.push((caller, new));
@@ -275,32 +278,36 @@ impl Driver {
 
     /// Responds to a request without the core.
     pub(super) fn respond_now(&mut self, response_to: Responder, response: Response) {
-        let caller = self.add_uncounted(response_to);
+        let caller = self.add_uncounted_request(response_to);
         self.outputs.push(Output::Response(caller, response));
     }
 
-    /// A node has left, and has delivered its hints. It repeats the request until it is rejected,
-    /// because this node may not know yet that the old layout has retired.
+    /// Handles the revocation request of a node that has left and delivered its hints. That node
+    /// retries until it is rejected as revoked, because this node may not know yet that the old
+    /// layout has retired.
     pub(super) fn on_departed(&mut self, node: NodeId, revoked: &Revocations) {
         let mut own = Revocations::default();
         own.revoke_node(node, revoked.node(node));
-        // The layout history of either node may have gaps. The higher number counts.
+        // Either node's layout history may have gaps, so use the higher generation.
         own.revoke_node(node, self.generation_after_removal(node).unwrap_or(0));
         let _ = self.try_revoke(&own);
     }
 
     /// After a layout has retired, records the past members, and revokes the dead ones.
     pub(super) fn apply_layout_history(&mut self) {
-        let in_force = self.node.layouts().current.version();
-        if in_force == self.revocation.history_version {
+        let current_version = self.node.layouts().current.version();
+        if current_version == self.revocation.history_version {
             return;
         }
         let Some(history) = self.node.layout_history() else {
             return;
         };
-        self.revocation.history_version = in_force;
+        self.revocation.history_version = current_version;
         let mut dead = Revocations::default();
-        for past in history.into_iter().filter(|past| past.version <= in_force) {
+        for past in history
+            .into_iter()
+            .filter(|past| past.version <= current_version)
+        {
             for node in past.dead {
                 dead.revoke_node(node, Revocations::generation_at(past.version));
             }
@@ -312,7 +319,7 @@ impl Driver {
         self.adopt_revocations(&dead);
     }
 
-    /// If a node was a member and is none now: the generation below which it is to be revoked.
+    /// For a former member, returns the generation below which its certificates must be revoked.
     pub(super) fn generation_after_removal(&self, node: NodeId) -> Option<u64> {
         if self.is_member(node) {
             return None;
@@ -320,8 +327,8 @@ impl Driver {
         Some(self.revocation.past_members.get(&node)?.1)
     }
 
-    /// The nodes outside the layouts that have access: those that run, and those that have left
-    /// without a revocation.
+    /// Returns the nodes outside the layouts that still have access: running nodes, and former
+    /// members that were not revoked.
     pub(super) fn non_members(&self) -> Vec<NonMember> {
         let revoked = self.config.endpoint.revocations();
         let has_left =

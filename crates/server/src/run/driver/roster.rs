@@ -57,9 +57,11 @@ impl Driver {
             .retain(|node, (_, until)| *until > now && !all.contains_key(node));
         let extra_peers = self.extra_peers.values().map(|(spec, _)| spec.clone());
         all.extend(extra_peers.map(|spec| (spec.id, spec)));
-        let is_gone = |spec: &&NodeSpec| all.get(&spec.id).is_none_or(|now| now.quic != spec.quic);
-        for gone in before.iter().filter(is_gone) {
-            if let Some(id) = self.connections.dialled(gone.id) {
+        for stale in before.iter().filter(|spec| {
+            all.get(&spec.id)
+                .is_none_or(|current| current.quic != spec.quic)
+        }) {
+            if let Some(id) = self.connections.dialled(stale.id) {
                 self.close_connection(id, "node removed from layout or address changed");
             }
         }
@@ -77,8 +79,7 @@ impl Driver {
         self.update_readiness();
     }
 
-    /// Rebuilds the roster if the layouts changed, or if the time of a node outside the layouts is
-    /// over.
+    /// Rebuilds the roster if it is marked as stale, or if an entry in `extra_peers` has expired.
     pub(super) fn refresh_stale_roster(&mut self) {
         let now = Instant::now();
         if self.is_roster_stale || self.extra_peers.values().any(|(_, until)| *until <= now) {
@@ -96,8 +97,8 @@ impl Driver {
         self.node.layouts().newest().version()
     }
 
-    /// The pending startup step, excluding those that the core tracks.
-    fn awaited(&self) -> Option<String> {
+    /// Describes the pending startup step, excluding those that the core tracks.
+    fn pending_startup_step(&self) -> Option<String> {
         if self.config.frontends.access.requires_token && !self.config.access.is_loaded() {
             return Some("loading client credentials".to_owned());
         }
@@ -119,9 +120,9 @@ impl Driver {
     /// with all others, losing one of them does not make it unready.
     pub(super) fn update_readiness(&mut self) {
         self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
-        let departed = self.decommission.not_ready();
-        let awaited = departed.clone().or_else(|| self.awaited());
-        self.node.set_awaited(awaited);
+        let departed = self.decommission.not_ready_reason();
+        let awaited = departed.clone().or_else(|| self.pending_startup_step());
+        self.node.set_not_ready_reason(awaited);
         let ready = departed.map_or_else(|| self.node.ready(), Err);
         self.is_starting &= ready.is_err();
         self.readiness.set(ready);

@@ -1,7 +1,7 @@
-//! Limits the send queues to all other nodes in sum, by longest queue drop (Suter et al., 1998).
-//! The transport limits each single queue.
+//! Limits the total size of the send queues to all peers, using longest queue drop (Suter et al.,
+//! 1998). The transport limits each individual queue.
 //!
-//! A check visits all connections. So it runs only once a second, and whenever an eighth of a limit
+//! A check visits all connections, so it runs only once a second, and whenever an eighth of a limit
 //! has been queued.
 
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use quorate_transport::Identity;
 use super::Driver;
 use crate::run::event::ConnectionId;
 
-/// The limit of all frames for which no request waits, in bytes.
+/// The limit on the total size of the queued background frames, in bytes.
 const BACKGROUND_BYTES_MAX: usize = 128 << 20;
 
 /// Urgent frames may exceed their limit for this long, because healthy peers need time for a burst.
@@ -20,11 +20,11 @@ const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 /// The result of the last check.
 #[derive(Default)]
 pub(super) struct SendQueueStats {
-    /// The bytes that were queued since.
+    /// The bytes queued since the last check.
     unchecked: usize,
-    /// The connections that take no background frames.
+    /// The connections on which new background frames are dropped.
     congested: Vec<ConnectionId>,
-    /// Since when each check has found the urgent frames above their limit.
+    /// Since when the urgent frames have continuously exceeded their limit.
     full_since: Option<Instant>,
 }
 
@@ -34,8 +34,8 @@ impl SendQueueStats {
     }
 }
 
-/// The longest queues, without which the sum of the others is within the limit.
-fn longest<T>(mut queues: Vec<(T, usize)>, limit: usize) -> Vec<T> {
+/// Returns the longest queues, which must be dropped to bring the total within `limit`.
+fn queues_to_drop<T>(mut queues: Vec<(T, usize)>, limit: usize) -> Vec<T> {
     queues.sort_unstable_by_key(|(_, bytes)| *bytes);
     let mut sum = 0;
     let rest = queues.into_iter().skip_while(|(_, bytes)| {
@@ -56,30 +56,31 @@ impl Driver {
     }
 
     pub(super) fn limit_send_queues(&mut self) {
-        let (mut urgent, mut background) = (Vec::new(), Vec::new());
+        let mut urgent = Vec::new();
+        let mut background = Vec::new();
         for (id, link) in self.connections.iter() {
             if let Identity::Node(_) = link.sender.peer() {
                 urgent.push((*id, link.sender.unsent()));
                 background.push((*id, link.sender.queued_background()));
             }
         }
-        // Background queues keep their frames. So all above a fair share must stop growing.
+        // Queued background frames are never dropped, so every queue above its fair share must stop
+        // growing.
         let sum: usize = background.iter().map(|(_, bytes)| bytes).sum();
         background.retain(|(_, bytes)| sum > BACKGROUND_BYTES_MAX && *bytes > 0);
         let share = BACKGROUND_BYTES_MAX / background.len().max(1);
         background.retain(|(_, bytes)| *bytes > share);
-        let longest = longest(urgent, self.config.queued_bytes_max);
+        let longest = queues_to_drop(urgent, self.config.queued_bytes_max);
         let since = self.send_queues.full_since.unwrap_or_else(Instant::now);
         self.send_queues = SendQueueStats {
             unchecked: 0,
             full_since: (!longest.is_empty()).then_some(since),
             congested: background.into_iter().map(|(id, _)| id).collect(),
         };
-        for id in longest
-            .into_iter()
-            .filter(|_| since.elapsed() > BURST_TIME_MAX)
-        {
-            self.close_backlogged(id, &"total send queue limit exceeded");
+        for id in longest {
+            if since.elapsed() > BURST_TIME_MAX {
+                self.close_backlogged(id, &"total send queue limit exceeded");
+            }
         }
     }
 }
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn only_the_longest_queues_are_dropped() {
-        let dropped = |limit| longest(vec![('a', 50), ('b', 0), ('c', 70), ('d', 10)], limit);
+        let dropped =
+            |limit| queues_to_drop(vec![('a', 50), ('b', 0), ('c', 70), ('d', 10)], limit);
         assert!(dropped(130).is_empty());
         assert_eq!(dropped(129), ['c']);
         assert_eq!(dropped(59), ['a', 'c']);

@@ -10,8 +10,8 @@ use quorate_transport::{Identity, Priority};
 use super::Driver;
 use crate::run::event::{ConnectionId, Direction};
 
-/// The weight of the last second in the reported rate. Earlier seconds make up the rest, so that
-/// the rate stays meaningful for bursty traffic.
+/// The weight of the latest second in the exponential moving average of the rate, which smooths
+/// bursty traffic.
 const LAST_SECOND_WEIGHT: f64 = 0.25;
 
 /// The results of the last measurement.
@@ -21,12 +21,12 @@ pub(super) struct TrafficMeter {
     /// The number of bytes sent on each connection.
     sent: HashMap<ConnectionId, u64>,
     links: BTreeMap<NodeId, PeerLink>,
-    /// The connections that have dropped the copy of a write since then.
+    /// The connections that have dropped a replicated write since the last measurement.
     overflowed: HashSet<ConnectionId>,
 }
 
 impl TrafficMeter {
-    /// The queue of a connection was too full for the copy of a write.
+    /// Records that a connection dropped a replicated write because its queue was full.
     pub(super) fn note_overflow(&mut self, id: ConnectionId) {
         self.overflowed.insert(id);
     }
@@ -61,13 +61,19 @@ impl Driver {
         }
         self.traffic.overflowed.clear();
         // The first measurement covers the unknown time since the start, so it gives no rate.
-        let seconds = self.traffic.measured_at.replace(now);
-        let seconds = seconds.map(|last| now.duration_since(last).as_secs_f64().max(0.1));
+        let seconds = self
+            .traffic
+            .measured_at
+            .replace(now)
+            .map(|last| now.duration_since(last).as_secs_f64().max(0.1));
         for (node, bytes) in bytes {
             self.count_sent(node, bytes);
             if let (Some(seconds), Some(link)) = (seconds, links.get_mut(&node)) {
-                let before = self.traffic.links.get(&node);
-                let before = before.map_or(0.0, |link| link.bytes_per_second as f64);
+                let before = self
+                    .traffic
+                    .links
+                    .get(&node)
+                    .map_or(0.0, |link| link.bytes_per_second as f64);
                 let rate = bytes as f64 / seconds;
                 link.bytes_per_second = (before + (rate - before) * LAST_SECOND_WEIGHT) as u64;
             }
@@ -83,7 +89,7 @@ impl Driver {
         if let (Some(from), Some(to)) = (region(self.config.id), region(node))
             && from != to
         {
-            self.metrics.sent_to_region(from, to, bytes);
+            self.metrics.record_region_bytes(from, to, bytes);
         }
     }
 }

@@ -9,13 +9,13 @@ use quorate_transport::Priority;
 /// which are sent before all background messages.
 ///
 /// The transport drops background messages if too many bytes are queued. The sender then either
-/// asks again, or relies on anti-entropy to deliver the data.
+/// retries, or relies on anti-entropy to deliver the data.
 pub(super) fn background_priority(message: &Message) -> Option<Priority> {
     match message {
         Message::Replica(_, header, ReplicaRequest::Merge(merge)) => {
             let route = &merge.route;
             match (&route.coordinator, route.may_wait) {
-                // A relay forwards this copy within its own region, where links are fast.
+                // A relay forwards this write within its own region, where links are fast.
                 (Some(_), _) => None,
                 (None, true) => Some(Priority::Lowest),
                 // A merge without a timeout is a read repair or a hint, and no request waits for
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn only_messages_that_no_request_waits_for_have_a_background_priority() {
-        let of = |timeout_ms, may_wait, coordinator| {
+        let merge_priority = |timeout_ms, may_wait, coordinator| {
             let merge = MergeRequest {
                 vnode: VnodeId {
                     partition: Partition(0),
@@ -70,9 +70,17 @@ mod tests {
             let request = ReplicaRequest::Merge(merge);
             background_priority(&Message::Replica(RequestId(1), header, request))
         };
-        assert_eq!(of(5_000, false, None), None);
-        assert_eq!(of(0, true, None), Some(Priority::Lowest));
-        assert_eq!(of(0, true, Some(NodeId(1))), None, "within a region");
-        assert_eq!(of(0, false, None), Some(Priority::Low), "a repair");
+        assert_eq!(merge_priority(5_000, false, None), None);
+        assert_eq!(merge_priority(0, true, None), Some(Priority::Lowest));
+        assert_eq!(
+            merge_priority(0, true, Some(NodeId(1))),
+            None,
+            "within a region"
+        );
+        assert_eq!(
+            merge_priority(0, false, None),
+            Some(Priority::Low),
+            "a repair"
+        );
     }
 }

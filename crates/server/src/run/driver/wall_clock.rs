@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use quorate_node::Time;
 
-/// The thread may be preempted during a reading, so the fastest of this many counts.
+/// The number of clock readings. The thread may be preempted during a reading, so the fastest one
+/// is used.
 const READINGS: usize = 3;
 
 /// Returns a monotonic time, and the wall clock at this time in milliseconds since the Unix epoch.
@@ -19,7 +20,7 @@ pub(super) fn read(
     let readings = (0..READINGS).map(|_| (monotonic(), wall(), monotonic()));
     let fastest = readings.min_by_key(|(before, _, after)| after.since(*before));
     let (_, wall, now) = fastest.expect("at least one clock reading");
-    // The offset is rounded by itself, so that it does not change from reading to reading.
+    // Round the offset separately, so that it is stable between readings.
     let offset = wall.and_then(|wall| wall.checked_sub(Duration::from_micros(now.0)));
     let clock_ms = offset.map_or(0, |offset| offset.as_millis() as u64 + now.0 / 1_000);
     (now, clock_ms)

@@ -25,8 +25,8 @@ impl PeerWarnings {
     pub(super) fn should_log(&mut self, warning: PeerWarning, peer: &str) -> bool {
         let now = Instant::now();
         match self.0.entry((warning, peer.to_owned())) {
-            Entry::Vacant(never) => {
-                never.insert(now);
+            Entry::Vacant(entry) => {
+                entry.insert(now);
                 true
             }
             Entry::Occupied(mut last) if now.duration_since(*last.get()) >= WARNING_INTERVAL => {

@@ -18,35 +18,37 @@ use crate::config::ValidatedConfig;
 use crate::run::access::CredentialCache;
 use crate::run::event::{ConnectionId, Event, EventSender};
 
-/// The receive window that every connection has, in bytes.
+/// The minimum receive window of a connection, in bytes.
 pub(crate) const WINDOW_MIN: usize = 64 << 10;
 
 /// The response memory that every connection has outside the shared pool.
 const ALLOWANCE_BYTES: usize = 64 << 10;
 
-/// If the pool is full, a response that reserves at most [`REJECTION_COST_MAX`] has this allowance.
+/// If the pool is full, small responses of at most [`REJECTION_COST_MAX`] bytes, such as
+/// rejections, may use this larger allowance.
 const REJECTION_ALLOWANCE_BYTES: usize = 192 << 10;
 const REJECTION_COST_MAX: usize = 320;
 
-/// The connections of all certificates that the access table rejects. They are admitted because the
-/// table may be outdated, and so that the client learns the reason.
+/// The total connection limit for certificates that the access table rejects. Such connections are
+/// admitted because the table may be stale, and so that the client can learn the reason.
 const UNVERIFIED_CONNECTIONS: usize = 32;
 
 /// See [`RequestLimits::administrative`].
 const ADMINISTRATIVE_REQUESTS: usize = 256;
 
-/// A response must leave this many times its size free, up to [`SPARE_BYTES_MAX`]. So small
-/// responses, such as rejections, still fit when large ones do not.
+/// A response must leave this multiple of its size free in the pool, up to [`SPARE_BYTES_MAX`], so
+/// that small responses such as rejections still fit when large ones do not.
 const SPARE_FACTOR: usize = 256;
 const SPARE_BYTES_MAX: usize = 2 << 20;
 
-/// The small frames of one credential in the driver's queue, in bytes. Each counts
-/// [`FRAME_OVERHEAD`] more, which bounds how long the frames of others wait behind them.
+/// The per-credential limit on the bytes of small frames in the driver's queue. Each frame is
+/// charged an extra [`FRAME_OVERHEAD`], which bounds how long other clients' frames wait behind
+/// them.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 const FRAME_OVERHEAD: usize = 256;
 
-/// How many connections the operator's certificates get beyond their limit. A new one evicts the
-/// oldest, so commands work even if an application uses the same certificate.
+/// The number of extra connections that operator certificates get beyond their limit. A new one
+/// evicts the oldest, so CLI commands work even if an application uses the same certificate.
 const OPERATOR_CONNECTIONS: usize = 16;
 
 const TOO_MANY: &str = "too many client connections; reuse clients or raise quic_connections_max";
@@ -56,9 +58,9 @@ pub(crate) struct RequestLimits {
     pub(crate) rates: Arc<Quotas>,
     /// The bytes of the pending requests.
     pub(crate) pending: Arc<ResourcePool>,
-    /// The number of administrative requests that had no room in `pending`.
+    /// A separate limit on the number of administrative requests that do not fit into `pending`.
     pub(crate) administrative: Arc<ResourcePool>,
-    /// A request counts at least this many bytes, so `pending` also limits their number.
+    /// The minimum charge per request, so that `pending` also limits the number of requests.
     pub(crate) bytes_min: usize,
 }
 
@@ -78,7 +80,7 @@ impl RequestLimits {
     }
 }
 
-/// Admits the connections of clients.
+/// Admission control for QUIC client connections.
 pub(crate) struct ClientLimits {
     limits: Limits,
     connections: Arc<ResourcePool>,
@@ -154,8 +156,11 @@ impl ClientLimits {
             limits: self.limits.clone(),
         });
         self.queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = self.queues.get(&name).and_then(Weak::upgrade);
-        let queue = queue.unwrap_or_else(|| Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
+        let queue = self
+            .queues
+            .get(&name)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(QUEUED_BYTES_MAX)));
         self.queues
             .insert(Arc::clone(&name), Arc::downgrade(&queue));
         Some(ClientConnection {
@@ -170,11 +175,11 @@ impl ClientLimits {
     }
 }
 
-/// The memory of one connection.
+/// The memory accounting of one connection.
 struct ConnectionMemory {
     received: Mutex<BufferAccount>,
     sent: Mutex<BufferAccount>,
-    /// A larger response counts as this much. So a record that has outgrown its limit during a
+    /// The maximum charge for one response, so that a record that outgrew its size limit during a
     /// partition can still be read.
     response_max: usize,
     name: Arc<str>,
@@ -182,16 +187,17 @@ struct ConnectionMemory {
     limits: Limits,
 }
 
-/// The memory of one direction of a connection.
+/// The memory accounting for one direction of a connection.
 struct BufferAccount {
     share: ResourcePermit,
-    /// The used part of the allowance.
+    /// The bytes used of the connection's own allowance, [`ALLOWANCE_BYTES`].
     own_bytes: usize,
-    /// The part of the used memory that waits for a response, and not for the client.
+    /// The part of the used memory that is reserved for responses that do not exist yet, and so is
+    /// not waiting on the client.
     reserved_bytes: usize,
     /// The amount reserved at the last transfer rate check, minus later releases.
     old_bytes: usize,
-    /// The transferred bytes at that check.
+    /// The total bytes transferred as of that check.
     transferred: u64,
 }
 
@@ -206,7 +212,8 @@ impl BufferAccount {
         })
     }
 
-    /// Whether frames have waited since the last call, while less than `min` was transferred.
+    /// Whether frames have been waiting since the last call, while fewer than `min` bytes were
+    /// transferred.
     fn is_too_slow(&mut self, transferred: u64, min: u64) -> bool {
         let is_too_slow = self.old_bytes > 0 && transferred - self.transferred < min;
         self.old_bytes = self.share.amount() + self.own_bytes - self.reserved_bytes;
@@ -224,7 +231,8 @@ impl BufferAccount {
         let own_bytes = self.own_bytes + bytes;
         if own_bytes > ALLOWANCE_BYTES {
             let mut spare = bytes.saturating_mul(SPARE_FACTOR).min(SPARE_BYTES_MAX);
-            // The connection that fills the pool runs out first, so it is the one that is closed.
+            // A connection that hogs the pool must leave more spare room, so it runs out first and
+            // is the one that gets closed.
             if self.share.amount() > max / 2 {
                 spare += SPARE_BYTES_MAX / 2;
             }
@@ -300,7 +308,8 @@ impl Budget for ConnectionMemory {
     }
 
     fn min_rate(&self) -> (Duration, usize) {
-        let (window, rate) = (self.limits.rate_window, self.limits.bytes_per_second_min);
+        let window = self.limits.rate_window;
+        let rate = self.limits.bytes_per_second_min;
         (window, rate.saturating_mul(window.as_secs() as usize))
     }
 
@@ -335,7 +344,8 @@ impl ClientConnection {
             drop(self.unverified.take());
         }
         self.sender.set_budget(self.memory.clone(), WINDOW_MIN);
-        let (evicted, datagrams) = (self.evicted.take(), receiver.datagrams());
+        let evicted = self.evicted.take();
+        let datagrams = receiver.datagrams();
         let evicted = async {
             match evicted {
                 Some(evicted) => evicted.await,
@@ -368,14 +378,15 @@ impl ClientConnection {
             is_queued = frames => if !is_queued {
                 return;
             },
-            () = self.too_slow() => self.sender.close(self.memory.report_too_slow()),
+            () = self.wait_until_too_slow() => self.sender.close(self.memory.report_too_slow()),
             _ = evicted => self.sender.close(TOO_MANY),
             () = discard => {}
         }
         events.push(Event::Closed(id, self.sender.closed().await));
     }
 
-    /// A window cannot be taken back. So it gets at most an eighth of what is left, and 16 MiB.
+    /// Grows the connection's receive window. A window cannot shrink again, so it gets at most an
+    /// eighth of the remaining pool, and at most 16 MiB.
     fn grow_window(&self, window: &mut ResourcePermit) {
         let mut sizes = (0..=8_u32).map(|doublings| WINDOW_MIN << doublings);
         if self.memory.may_use_pools()
@@ -386,25 +397,29 @@ impl ClientConnection {
         }
     }
 
-    /// Waits for room in the driver's queue. Large frames have reserved their memory already.
+    /// Waits for room in the driver's queue, then queues the frames. Large frames are not charged
+    /// here, because they have already reserved their memory.
     async fn push(&self, events: &EventSender, id: ConnectionId, frames: Vec<Bytes>) -> bool {
         let since = Instant::now();
         let bytes = queued_bytes(&frames).min(QUEUED_BYTES_MAX) as u32;
-        let room = Arc::clone(&self.queue).acquire_many_owned(bytes).await;
-        let room = room.expect("this semaphore is never closed");
+        let room = Arc::clone(&self.queue)
+            .acquire_many_owned(bytes)
+            .await
+            .expect("this semaphore is never closed");
         events.push(Event::Frames(id, frames, since, room))
     }
 
     /// Completes if the client reads a response below the minimum rate.
-    async fn too_slow(&self) {
+    async fn wait_until_too_slow(&self) {
         let (window, min) = self.memory.min_rate();
-        let is_slow = |sent| {
-            let mut account = self.memory.account(BufferKind::Send);
-            account.is_too_slow(sent, min as u64)
-        };
         loop {
             tokio::time::sleep(window).await;
-            if is_slow(self.sender.sent_bytes()) {
+            let sent = self.sender.sent_bytes();
+            if self
+                .memory
+                .account(BufferKind::Send)
+                .is_too_slow(sent, min as u64)
+            {
                 return;
             }
         }
@@ -429,8 +444,9 @@ mod tests {
             account.into_inner().unwrap()
         });
         let fill = |account: &mut BufferAccount, bytes: usize| {
-            let fits = |_: &usize| account.reserve_response(bytes, POOL, || true);
-            (0..POOL).take_while(fits).count()
+            (0..POOL)
+                .take_while(|_| account.reserve_response(bytes, POOL, || true))
+                .count()
         };
         fill(&mut stalled, 150);
         assert!(fill(&mut second, 150) > 5_000);
@@ -444,8 +460,9 @@ mod tests {
     #[test]
     fn only_frames_that_wait_a_whole_window_need_the_minimum_rate() {
         let shares = Limits::default().shares("bytes", 10_000, 0);
-        let account = BufferAccount::new(shares.share_for(&Arc::from("a")));
-        let mut account = account.into_inner().unwrap();
+        let mut account = BufferAccount::new(shares.share_for(&Arc::from("a")))
+            .into_inner()
+            .unwrap();
         assert!(account.share.grow(10));
         assert!(!account.is_too_slow(0, 100), "the frame is new");
         assert!(account.share.grow(500));

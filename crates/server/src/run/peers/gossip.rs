@@ -1,4 +1,4 @@
-//! Runs gossip among all nodes of the cluster. It learns which nodes exist and where they are.
+//! Runs gossip among all nodes of the cluster, to discover nodes and their addresses.
 //! Packets travel as datagrams on the existing connections between nodes.
 //!
 //! A connection shows the state of the peer more reliably than gossip, so the core learns only from
@@ -21,8 +21,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::observe::metrics::Metrics;
 use crate::run::event::{ConnectionId, Event, EventSender};
 
-/// The maximum number of received packets that wait to be handled. Further packets are dropped,
-/// because only fresh ones are useful.
+/// The capacity of the queue of received packets. Further packets are dropped, because only fresh
+/// ones are useful.
 const PACKETS_WAITING_MAX: usize = 256;
 
 /// How often the seeds are dialled while this node has no connection.
@@ -44,7 +44,7 @@ pub(crate) struct GossipTransport {
     packets: mpsc::Sender<(NodeId, Bytes)>,
 }
 
-/// Keeps a connection among the routes until it is dropped.
+/// Keeps a connection in the route table until this guard is dropped.
 struct RouteGuard<'a>(&'a GossipTransport, NodeId, ConnectionId);
 
 impl Drop for RouteGuard<'_> {
@@ -125,7 +125,7 @@ pub(crate) struct LocalGossipState {
     pub(crate) quic: Option<String>,
 }
 
-/// The parts that the gossip task needs.
+/// The state and channels of the gossip task.
 pub(crate) struct GossipTask {
     pub(crate) core: Gossip,
     /// Whether the configuration sets this node's address. It then overrides the address in the
@@ -156,8 +156,10 @@ pub(crate) async fn run(
     let mut out = Vec::new();
     let mut is_leaving = false;
     while !is_leaving {
-        let wake_at = core.wake_at().map(|at| origin + at);
-        let wake_at = wake_at.unwrap_or_else(|| Instant::now() + SEED_INTERVAL);
+        let wake_at = core
+            .wake_at()
+            .map(|offset| origin + offset)
+            .unwrap_or_else(|| Instant::now() + SEED_INTERVAL);
         let packet;
         let input = tokio::select! {
             Some((from, bytes)) = packets.recv() => {
@@ -169,7 +171,7 @@ pub(crate) async fn run(
             }
             Ok(()) = local_info.changed() => {
                 let LocalGossipState { layout, quic } = local_info.borrow_and_update().clone();
-                if let Some(quic) = quic.filter(|_| !is_advertised) {
+                if !is_advertised && let Some(quic) = quic {
                     core.handle(origin.elapsed(), Input::Moved(quic), &mut out);
                 }
                 Input::Layout(layout)
@@ -198,7 +200,7 @@ pub(crate) async fn run(
         }
         // Updating the metrics a few times per second is enough.
         if is_wake {
-            metrics.gossip(&core);
+            metrics.update_gossip(&core);
         }
     }
 }
@@ -230,8 +232,8 @@ pub(crate) async fn dial_seeds(
     }
 }
 
-/// Exchanges gossip with the node at this address for a while. `own` is the address at which this
-/// node has reached itself.
+/// Exchanges gossip with a seed for up to [`SEED_CONNECTION_TIME`]. `own` remembers the seed
+/// address that turned out to be this node.
 async fn exchange_with_seed(
     endpoint: &Endpoint,
     seed: &str,
@@ -239,7 +241,7 @@ async fn exchange_with_seed(
     transport: &GossipTransport,
     events: &EventSender,
 ) -> Result<(), String> {
-    let mut last = String::new();
+    let mut last_error = String::new();
     let addresses = resolve(seed).await.map_err(|e| e.to_string())?;
     if addresses
         .iter()
@@ -251,19 +253,19 @@ async fn exchange_with_seed(
         let connection = match endpoint.dial(address, ExpectedPeer::AnyNode).await {
             Ok(connection) => connection,
             Err(error) => {
-                last = error.to_string();
+                last_error = error.to_string();
                 continue;
             }
-        };
-        let is_known = |peer: &Identity| match peer {
-            Identity::Node(id) => transport.routes.borrow().contains_key(&NodeId(*id)),
-            Identity::Client(_) => true,
         };
         if connection.peer() == endpoint.identity() {
             *own = Some(address);
             return Ok(());
         }
-        if is_known(connection.peer()) {
+        let is_known = match connection.peer() {
+            Identity::Node(id) => transport.routes.borrow().contains_key(&NodeId(*id)),
+            Identity::Client(_) => true,
+        };
+        if is_known {
             return Ok(());
         }
         let (sender, receiver) = connection.split();
@@ -277,7 +279,7 @@ async fn exchange_with_seed(
         .await;
         return Ok(());
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// The maximum number of nodes outside all layouts that are dialled. Without a limit, anyone with a
@@ -329,8 +331,10 @@ pub(crate) fn non_members(
     is_member: impl Fn(NodeId) -> bool,
     has_left: impl Fn(NodeId) -> bool,
 ) -> Vec<NonMember> {
-    let runs = members.iter().filter(|member| member.state != State::Down);
-    runs.map(|member| &member.identity)
+    members
+        .iter()
+        .filter(|member| member.state != State::Down)
+        .map(|member| &member.identity)
         .filter(|identity| !is_member(identity.node))
         .map(|identity| NonMember {
             id: identity.node,

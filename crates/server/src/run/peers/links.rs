@@ -27,26 +27,26 @@ use super::gossip::{GossipTransport, LocalGossipState};
 use crate::run::access::CredentialCache;
 use crate::run::event::{ConnectionId, Direction, Event, EventSender};
 
-/// The minimum and maximum pause between attempts to dial. The pause doubles after each attempt.
-/// With a shorter minimum, a dead node would cost its peers a CPU core. With a longer maximum, the
-/// peers would notice a returned node only after seconds.
+/// The exponential backoff between dial attempts. With a lower minimum, a dead node would cost its
+/// peers a CPU core. With a higher maximum, they would take seconds to notice that it is back.
 const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// A node that is unreachable for this long is logged. Earlier warnings would be noise, because no
 /// node is reachable when a cluster starts.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
-/// The most dials that are repeated at a time. It bounds the cost of dead nodes, and of handshakes
-/// that time out because a whole cluster starts at once.
+/// The maximum number of concurrent dial retries. It bounds the cost of dead nodes, and of
+/// handshakes that time out when a whole cluster starts at once.
 const RETRIES_MAX: usize = 8;
 
-/// That limit does not apply for this long after a connection was lost.
+/// [`RETRIES_MAX`] does not apply to a peer for this long after its connection was lost.
 const RECENT_LOSS: Duration = Duration::from_secs(5);
 
-/// Decides when failed dials are repeated.
+/// Decides when failed dials are retried.
 #[derive(Clone)]
 pub(crate) struct ReconnectPolicy {
-    /// A peer that dials this node is running, so this node can dial it at once.
+    /// A signal per peer, raised when that peer dials this node. The peer is then known to be up,
+    /// so it can be redialled immediately.
     running: Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>,
     /// See [`RETRIES_MAX`].
     permits: Arc<Semaphore>,
@@ -62,7 +62,7 @@ impl Default for ReconnectPolicy {
 }
 
 impl ReconnectPolicy {
-    fn of(&self, node: NodeId) -> Arc<Notify> {
+    fn redial_signal(&self, node: NodeId) -> Arc<Notify> {
         let mut all = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(node).or_default().clone()
     }
@@ -75,7 +75,7 @@ impl ReconnectPolicy {
     }
 }
 
-/// The addresses that the live layouts give to the nodes.
+/// The node addresses according to the live layouts.
 #[derive(Clone)]
 pub(crate) struct LayoutAddresses {
     pub(crate) me: NodeId,
@@ -84,7 +84,7 @@ pub(crate) struct LayoutAddresses {
 }
 
 impl LayoutAddresses {
-    fn of(&self, node: NodeId) -> Option<String> {
+    fn address_of(&self, node: NodeId) -> Option<String> {
         if node == self.me {
             return self.own.borrow().quic.clone();
         }
@@ -94,8 +94,8 @@ impl LayoutAddresses {
     }
 }
 
-/// Keeps a connection open to each node in the roster. Ends only by a panic.
-pub(crate) async fn keep_all_dialled(
+/// Keeps a connection open to each node in the roster. Never returns, but propagates panics.
+pub(crate) async fn maintain_connections(
     endpoint: Endpoint,
     events: EventSender,
     redials: ReconnectPolicy,
@@ -109,15 +109,15 @@ pub(crate) async fn keep_all_dialled(
         let wanted = roster.borrow_and_update().clone();
         running.retain(|id, (spec, task)| {
             // Only a changed address requires a new dial.
-            let stays = wanted.iter().any(|w| w.id == *id && w.quic == spec.quic);
-            if !stays {
+            let is_unchanged = wanted.iter().any(|w| w.id == *id && w.quic == spec.quic);
+            if !is_unchanged {
                 task.abort();
             }
-            stays
+            is_unchanged
         });
         for spec in wanted {
             running.entry(spec.id).or_insert_with(|| {
-                let dial = keep_dialled(
+                let dial = maintain_connection(
                     endpoint.clone(),
                     events.clone(),
                     spec.clone(),
@@ -148,7 +148,7 @@ pub(crate) async fn keep_all_dialled(
 }
 
 /// Keeps a connection to one node open until the task is aborted.
-async fn keep_dialled(
+async fn maintain_connection(
     endpoint: Endpoint,
     events: EventSender,
     peer: NodeSpec,
@@ -156,21 +156,22 @@ async fn keep_dialled(
     redials: ReconnectPolicy,
     transport: GossipTransport,
 ) {
-    let redial = &*redials.of(peer.id);
+    let redial = &*redials.redial_signal(peer.id);
     let mut retries = 0;
-    let mut away_since = Instant::now();
+    let mut disconnected_since = Instant::now();
     let mut logged = None;
     // A dial is restarted at most once. Otherwise two distant nodes could interrupt each other's
     // dials for minutes.
     let mut may_restart = true;
-    let (mut permit, mut was_connected) = (None, false);
+    let mut permit = None;
+    let mut was_connected = false;
     loop {
         let attempt = tokio::select! {
             attempt = dial(&endpoint, &peer, &addresses, &transport) => attempt,
             // The peer has just dialled this node, so it is running. The first packets of this dial
             // may have been lost while it was down, and the next retransmission may be a second
             // away. So start a new dial.
-            () = late_redial(redial), if may_restart => {
+            () = wait_for_inbound_dial(redial), if may_restart => {
                 may_restart = false;
                 continue;
             }
@@ -180,7 +181,8 @@ async fn keep_dialled(
         match attempt {
             Ok(connection) => {
                 let began = Instant::now();
-                (logged, was_connected) = (None, true);
+                logged = None;
+                was_connected = true;
                 let id = events.next_connection_id();
                 let (sender, receiver) = connection.split();
                 events.push(Event::Opened(
@@ -189,8 +191,8 @@ async fn keep_dialled(
                     sender.clone(),
                 ));
                 read(&events, &transport, id, sender, receiver).await;
-                away_since = Instant::now();
-                // A connection that breaks at once must not reset the pause.
+                disconnected_since = Instant::now();
+                // A connection that breaks immediately must not reset the backoff.
                 if began.elapsed() > BACKOFF.max {
                     retries = 0;
                 }
@@ -202,7 +204,7 @@ async fn keep_dialled(
                 }
                 let reason = reason.to_string();
                 tracing::debug!(peer = peer.name, reason, "dial failed");
-                if away_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
+                if disconnected_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
                     tracing::warn!(
                         peer = peer.name,
                         reason,
@@ -212,13 +214,13 @@ async fn keep_dialled(
                 }
             }
         }
-        // A random pause, so that nodes that lost each other at the same moment do not dial in
+        // Add jitter, so that nodes that lost each other at the same moment do not dial in
         // lockstep.
-        let spread = rand::rng().random_range(0.5..=1.0);
+        let jitter = rand::rng().random_range(0.5..=1.0);
         let pause = async {
-            tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)).await;
-            // A peer that probably runs does not queue behind the dead ones.
-            let is_recent = was_connected && away_since.elapsed() < RECENT_LOSS;
+            tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(jitter)).await;
+            // A peer that is probably up does not queue behind the dead ones.
+            let is_recent = was_connected && disconnected_since.elapsed() < RECENT_LOSS;
             if is_recent || transport.address_of(peer.id).is_some() {
                 None
             } else {
@@ -232,9 +234,9 @@ async fn keep_dialled(
     }
 }
 
-/// Waits until the peer dials this node. Ignores the first moments of this node's own dial: if both
-/// nodes dial at the same time, both dials usually succeed within these moments.
-async fn late_redial(redial: &Notify) {
+/// Waits until the peer dials this node. The start of this node's own dial is ignored, because
+/// simultaneous dials usually both succeed within that time.
+async fn wait_for_inbound_dial(redial: &Notify) {
     tokio::time::sleep(BACKOFF.min * 2).await;
     redial.notified().await;
 }
@@ -260,17 +262,20 @@ async fn dial(
     addresses: &LayoutAddresses,
     transport: &GossipTransport,
 ) -> Result<Connection, ConnectError> {
-    let address_of = |node| addresses.of(NodeId(node));
+    let address_of = |node| addresses.address_of(NodeId(node));
     let mut found = endpoint.find(peer.id.0, &peer.quic, address_of).await;
-    if let (Err(_), Some(address)) = (&found, addresses.of(peer.id).filter(|a| *a != peer.quic)) {
+    if let (Err(_), Some(address)) = (
+        &found,
+        addresses.address_of(peer.id).filter(|a| *a != peer.quic),
+    ) {
         found = endpoint.find(peer.id.0, &address, address_of).await;
     }
     let (failure, seen) = match (found, transport.address_of(peer.id)) {
         (Err(failure), Some(seen)) => (failure, seen),
         (found, _) => return Ok(found?),
     };
-    // Any failure may come from another process that has the node's old address now. The last
-    // attempt is useless only if its address was just tried.
+    // Try the observed address after any kind of failure, because another process may now have the
+    // node's old address. Skip it only if that very address just failed.
     if matches!(&failure, DiscoveryError::Dial(error) if error.address() == seen) {
         return Err(failure.into());
     }
@@ -321,7 +326,9 @@ pub(crate) async fn accept(
         };
         let direction = Direction::Accepted(sender.peer().clone());
         events.push(Event::Opened(id, direction, sender.clone()));
-        let (events, transport, access) = (events.clone(), transport.clone(), access.clone());
+        let events = events.clone();
+        let transport = transport.clone();
+        let access = access.clone();
         let reader = Box::pin(async move {
             if let Identity::Client(name) = sender.peer() {
                 let generation = sender.peer_name().generation;

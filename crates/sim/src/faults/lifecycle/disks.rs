@@ -1,30 +1,30 @@
 //! Wipes, restores and corrupts disks, within the limits of `docs/operating/failures.md`:
 //!
-//! - One node at a time loses its data. The next loss waits until that node has recovered or left.
-//! - All other nodes run at that moment. They may be cut off, and may crash right afterwards.
+//! - Only one node at a time loses data. The next loss waits until it has recovered or left.
+//! - All other nodes are running at that moment, but may be partitioned or crash right afterwards.
 //! - The node has no hints, and is not the only replica of a partition in any live layout.
-//! - Only wipes hit several nodes of a seed. Deleted values could otherwise return.
+//! - Only wipes hit several nodes in one seed, because deleted values could otherwise reappear.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_node::{DataLossCause, Node};
 use quorate_protocol::LifecycleState;
-use quorate_ring::{Keyspace, Partition};
+use quorate_ring::Partition;
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
 
 use super::plans::reweight;
 use super::*;
-use crate::faults::data_loss::{Corruptor, corrupt_entry, crash_and_corrupt};
+use crate::faults::data_loss::{Corruptor, corrupt_merkle_leaf, crash_and_corrupt};
 use crate::world::events::Event;
 use crate::world::fault_log::{DiskReplacement, STARTING_US};
 
-/// The longest pause between two losses, in microseconds.
+/// The maximum interval between two data losses, in microseconds.
 const LOSS_GAP_US_MAX: u64 = 8_000_000;
-/// The longest time for which a node is down while its disk is replaced, in microseconds.
+/// The maximum downtime of a node during a disk replacement, in microseconds.
 const DOWN_US_MAX: u64 = 2_000_000;
-/// The time of the first loss is in this range, in microseconds. The cluster grows before.
+/// The time window of the first data loss, in microseconds. The cluster grows before then.
 const FIRST_LOSS_US: Range<u64> = 2_000_000..20_000_000;
 /// The duration of each stage of a [`LayoutRace`], in microseconds.
 const STAGE_US: u64 = 1_500_000;
@@ -41,8 +41,9 @@ pub(super) enum Mode {
     Unsynced,
 }
 
-/// Two operators apply different layouts of one version, on the two sides of a partition. One node
-/// votes on the first side, loses its disk, and then reaches only the second side.
+/// Two operators apply different layouts with the same version, on opposite sides of a network
+/// partition. One node votes on the first side, loses its disk, and then reaches only the second
+/// side.
 struct LayoutRace {
     /// The layout from which both operators start.
     base: Layout,
@@ -81,7 +82,7 @@ impl LayoutRace {
     fn split(&self, world: &mut World, with_voter: bool) {
         let is_cut_off = |i: usize| self.sides[1].contains(&i) || (with_voter && i == self.voter);
         world.network.heal();
-        let side = Vec::from_iter((0..NODES_MAX).map(is_cut_off));
+        let side: Vec<_> = (0..NODES_MAX).map(is_cut_off).collect();
         world.network.split(&side);
     }
 
@@ -97,7 +98,7 @@ pub(super) struct DiskFaults {
     /// An earlier copy of each node's disk.
     copies: BTreeMap<usize, MemoryDisk>,
     corruptor: Corruptor,
-    /// The node that has lost its data last, until it has recovered or left.
+    /// The node that most recently lost data, until it has recovered or left.
     recovering: Option<usize>,
     race: Option<LayoutRace>,
     loss_at: u64,
@@ -120,14 +121,14 @@ fn has_recovered(world: &World, i: usize, newest: &Layout) -> bool {
 }
 
 /// Whether a node is the only replica of some partition in a live layout.
-fn has_only_copy(world: &World, i: usize) -> bool {
-    let sets = world.cluster.keyspaces();
+fn is_sole_replica(world: &World, i: usize) -> bool {
+    let keyspaces = world.cluster.keyspaces();
     world.cluster.layouts().iter().any(|layout| {
-        let is_only = |set: &Keyspace| {
-            let mut partitions = (0..layout.partitions()).map(Partition);
-            partitions.any(|partition| layout.primaries(partition, set) == [NodeId(i as u64)])
-        };
-        sets.iter().any(is_only)
+        keyspaces.iter().any(|keyspace| {
+            (0..layout.partitions()).any(|partition| {
+                layout.primaries(Partition(partition), keyspace) == [NodeId(i as u64)]
+            })
+        })
     })
 }
 
@@ -166,21 +167,20 @@ impl DiskFaults {
         self.recovering.is_some() || self.race.is_some()
     }
 
-    /// The version of the two layouts that compete now.
+    /// Returns the layout version for which a race is in progress, if any.
     pub(super) fn contested_version(&self) -> Option<u64> {
-        let race = self.race.as_ref();
-        race.map(|race| race.base.version() + 1)
+        self.race.as_ref().map(|race| race.base.version() + 1)
     }
 
     /// Whether this node may lose its data now.
-    pub(super) fn may_lose(&self, world: &World, i: usize) -> bool {
+    pub(super) fn may_lose_data(&self, world: &World, i: usize) -> bool {
         let node = world.cluster.hosts[i].node.as_ref();
         let may_be_any = matches!(self.mode, Mode::Intact | Mode::Wiped);
         self.recovering.is_none()
             && (may_be_any || world.fault_log.lost_disks.iter().all(|lost| *lost == i))
-            && world.cluster.all_installed_run()
+            && world.cluster.all_installed_are_running()
             && node.is_some_and(|node| node.pending_hints().is_empty())
-            && !has_only_copy(world, i)
+            && !is_sole_replica(world, i)
     }
 
     fn stop_with_loss(&mut self, world: &mut World, i: usize) {
@@ -196,9 +196,10 @@ impl DiskFaults {
         world.count("declared dead");
     }
 
-    /// Replaces the disk of a node by an empty one, or by its copy with the file `RESTORED`.
+    /// Replaces a node's disk with an empty one, or with an earlier copy that has the `RESTORED`
+    /// marker file.
     fn replace(&mut self, world: &mut World, i: usize, down_us: u64) {
-        if !world.cluster.no_change_is_left() {
+        if !world.cluster.is_layout_settled() {
             world.count("disk lost during a change");
         }
         if world.cluster.first_layout.node(NodeId(i as u64)).is_some() {
@@ -242,7 +243,7 @@ impl DiskFaults {
         {
             world.count("corrupt record");
         }
-        if self.rng.random_bool(0.3) && corrupt_entry(world, i) {
+        if self.rng.random_bool(0.3) && corrupt_merkle_leaf(world, i) {
             world.count("corrupt entry of a tree");
         }
         let (family, prefix, name) = match self.rng.random_range(0..4) {
@@ -259,7 +260,7 @@ impl DiskFaults {
 
     fn continue_race(&mut self, world: &mut World, mut race: LayoutRace) {
         race.stage = match race.stage {
-            Stage::FirstVote if self.may_lose(world, race.voter) => {
+            Stage::FirstVote if self.may_lose_data(world, race.voter) => {
                 self.replace(world, race.voter, 0);
                 race.split(world, true);
                 Stage::Restart
@@ -275,11 +276,11 @@ impl DiskFaults {
         self.race = Some(race);
     }
 
-    /// Notes a recovery, and takes the next step that is due.
+    /// Checks whether the last victim has recovered, and injects the next disk fault if it is due.
     pub(super) fn step(&mut self, world: &mut World, newest: &Layout) {
         self.recovering.take_if(|i| {
             let has_left =
-                world.cluster.all_installed_run() && !world.cluster.is_in_a_live_layout(*i);
+                world.cluster.all_installed_are_running() && !world.cluster.is_in_a_live_layout(*i);
             has_left || has_recovered(world, *i, newest)
         });
         if let Some(race) = self.race.take_if(|c| c.stage_ends_at <= world.now) {
@@ -300,13 +301,13 @@ impl DiskFaults {
         let layouts = world.cluster.layouts();
         let layout = layouts.choose(&mut self.rng).expect("there is a layout");
         let members = members_of(layout);
-        // Founders are the most dangerous victims, because layout 1 gives them replicas.
+        // Founders are the riskiest victims, because layout 1 assigns them replicas.
         let is_founder = |i: &usize| world.cluster.first_layout.node(NodeId(*i as u64)).is_some();
         let weight = |i: &usize| if is_founder(i) { 4 } else { 1 };
         let victim = members.choose_weighted(&mut self.rng, weight);
         let victim = *victim.expect("a layout has nodes");
         let lacks_copy = self.mode == Mode::Restored && !self.copies.contains_key(&victim);
-        if lacks_copy || !self.may_lose(world, victim) {
+        if lacks_copy || !self.may_lose_data(world, victim) {
             self.loss_at = world.now + self.rng.random_range(0..10 * POLL_US);
             return;
         }
@@ -318,17 +319,18 @@ impl DiskFaults {
             _ => self.replace(world, victim, down_us),
         }
         if self.rng.random_bool(0.25) {
-            let side = Vec::from_iter((0..NODES_MAX).map(|i| i == victim));
+            let side: Vec<_> = (0..NODES_MAX).map(|i| i == victim).collect();
             world.network.split(&side);
             world.schedule(down_us + STARTING_US, Event::Heal);
         }
     }
 
-    /// Begins a [`LayoutRace`] for the next layout, if possible. Returns whether it did.
+    /// Begins a [`LayoutRace`] for the next layout, if possible. Returns whether a race is in
+    /// progress.
     pub(super) fn begin_race(&mut self, world: &mut World, newest: &Layout) -> bool {
         let members = members_of(newest);
         let voter = *members.choose(&mut self.rng).expect("a layout has nodes");
-        if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose(world, voter) {
+        if self.mode == Mode::Wiped && members.len() >= 3 && self.may_lose_data(world, voter) {
             self.race = Some(LayoutRace::begin(world, newest, voter));
         }
         self.race.is_some()

@@ -1,11 +1,11 @@
-//! The operator of the profile `lifecycle`. A cluster is founded with one to three nodes, and then
-//! gets a history: it grows, shrinks, replaces nodes and loses disks, while clients work.
+//! The operator of the `lifecycle` profile. A cluster starts with one to three nodes, then grows,
+//! shrinks, replaces nodes and loses disks under client load.
 //!
 //! Every node starts from layout 1, as from the files of `quorate init` and `quorate enroll`. The
 //! operator follows the documented procedures, so the checks of all workloads apply. In addition:
 //!
 //! - After the faults, the operator's last change is chosen and completes.
-//! - Before the faults, no planned change stops a linearizable bucket.
+//! - Before the faults, no planned change makes a linearizable bucket unavailable.
 //! - If a seed ends with the permanent loss of several nodes, a forced change restores service.
 
 mod disks;
@@ -26,7 +26,7 @@ use crate::clients::TIMEOUT_MS_MAX;
 use crate::fault_model::{FaultKind, FaultModel};
 use crate::profile::Profile;
 use crate::random::stream;
-use crate::requests::{client_timeout_us, within};
+use crate::requests::{client_timeout_us, header_with_timeout};
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Fault, Observation};
 use crate::world::host::Host;
@@ -34,17 +34,17 @@ use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
 /// The lowest caller id of the operator's requests, unless a workload uses this range.
 const CALLERS: u64 = 9 << CALLER_BITS;
-/// The number of nodes that a cluster can ever have. No id is used twice.
+/// The maximum number of nodes over a cluster's lifetime. Node ids are never reused.
 const NODES_MAX: usize = 15;
 /// The latest start of the faults, in microseconds after the operator's start.
 const CALM_US_MAX: u64 = 30_000_000;
 /// How long after a recovery the cluster must be available again, in microseconds.
 const CALM_AFTER_US: u64 = 3_000_000;
-/// How often the operator looks at the cluster, in microseconds.
+/// The operator's polling interval, in microseconds.
 const POLL_US: u64 = 100_000;
-/// The longest pause between two layout changes, in microseconds.
+/// The maximum interval between two layout changes, in microseconds.
 const CHANGE_GAP_US_MAX: u64 = 700_000;
-/// How long the operator pauses a layout change, in microseconds. An outage shows by then.
+/// How long the operator pauses a layout change, in microseconds. Long enough to reveal an outage.
 const PAUSE_US: u64 = 5_000_000;
 /// The earliest time of a disaster, in microseconds after the operator's start.
 const DISASTER_US_MIN: u64 = 20_000_000;
@@ -59,8 +59,8 @@ pub(crate) fn draw_cluster(seed: u64, profile: &Profile) -> Profile {
     }
 }
 
-/// The id of the node at this position of layout 1. In `lifecycle`, most clusters are founded in
-/// one region.
+/// Returns the id of the node at `position` in layout 1. In `lifecycle`, most clusters start in a
+/// single region.
 pub(crate) fn founder_id(seed: u64, profile: &Profile, position: usize) -> usize {
     if profile.lifecycle && !seed.is_multiple_of(7) {
         position * profile.regions
@@ -70,11 +70,14 @@ pub(crate) fn founder_id(seed: u64, profile: &Profile, position: usize) -> usize
 }
 
 fn members_of(layout: &Layout) -> Vec<usize> {
-    let nodes = layout.nodes().iter();
-    nodes.map(|node| node.id.0 as usize).collect()
+    layout
+        .nodes()
+        .iter()
+        .map(|node| node.id.0 as usize)
+        .collect()
 }
 
-/// A change that the operator repeats until a layout of its version is chosen.
+/// A layout change that the operator retries until a layout with its version is chosen.
 struct PendingChange {
     apply: ApplyLayoutRequest,
     send_at: u64,
@@ -83,7 +86,7 @@ struct PendingChange {
     last_response: Option<Response>,
 }
 
-/// The operator.
+/// Changes the layout and injects disk faults throughout a cluster's lifetime.
 pub(crate) struct LifecycleOperator {
     rng: ChaCha12Rng,
     planner: Planner,
@@ -91,10 +94,10 @@ pub(crate) struct LifecycleOperator {
     /// The latest layout that any node has used.
     newest: Layout,
     pending: Option<PendingChange>,
-    /// The latest version for which a proposal was sent and then given up. It may still be chosen.
+    /// The latest version whose proposal was sent and then abandoned. It may still be chosen.
     abandoned_version: u64,
     next_caller: u64,
-    /// The faults of the seed, until they begin.
+    /// The seed's fault model, until it takes effect.
     faults: Option<FaultModel>,
     /// When the operator began. `None` while it waits for the first buckets.
     began_at: Option<u64>,
@@ -137,7 +140,7 @@ impl LifecycleOperator {
             // the same layout again, whatever the operator proposes.
             Some(newest)
                 if newest.version() < self.newest.version()
-                    && world.cluster.all_installed_run() =>
+                    && world.cluster.all_installed_are_running() =>
             {
                 self.newest = newest.clone();
                 self.propose(world.now, plans::reweight(newest, members_of(newest)[0]));
@@ -173,24 +176,25 @@ impl LifecycleOperator {
             world.submit(
                 *coordinator,
                 self.next_caller,
-                within(TIMEOUT_MS_MAX),
+                header_with_timeout(TIMEOUT_MS_MAX),
                 request,
             );
         }
     }
 
-    /// Plans the next layout change. Sometimes it overtakes one that is in progress.
+    /// Plans the next layout change, occasionally while another is still in progress.
     fn change_layout(&mut self, world: &mut World) {
         let in_progress = world
             .cluster
             .running()
-            .map(|node| node.layouts().changes.len());
-        let in_progress = in_progress.max().unwrap_or(0);
+            .map(|node| node.layouts().changes.len())
+            .max()
+            .unwrap_or(0);
         if in_progress > 1 || (in_progress == 1 && !self.rng.random_bool(0.01)) {
             return;
         }
         let is_settled =
-            self.abandoned_version <= self.newest.version() && world.cluster.no_change_is_left();
+            self.abandoned_version <= self.newest.version() && world.cluster.is_layout_settled();
         if is_settled && self.rng.random_bool(0.1) && self.disks.begin_race(world, &self.newest) {
             return;
         }
@@ -204,7 +208,7 @@ impl LifecycleOperator {
         let Some(apply) = self.planner.draw(world, &self.newest) else {
             return;
         };
-        // Such a change needs the votes of nodes that are still bootstrapping.
+        // Doubling the cluster needs votes from nodes that are still bootstrapping.
         let doubles = apply.nodes.len() >= 2 * self.newest.nodes().len();
         let send_at = world.now + self.rng.random_range(0..CHANGE_GAP_US_MAX);
         if self.rng.random_bool(if doubles { 0.5 } else { 0.1 }) {
@@ -233,7 +237,7 @@ impl LifecycleOperator {
             let node = world.cluster.hosts[i].node.as_ref();
             if self.planner.has_been_member(i)
                 && !world.cluster.is_in_a_live_layout(i)
-                && world.cluster.all_installed_run()
+                && world.cluster.all_installed_are_running()
                 && node.is_some_and(|node| node.pending_hints().is_empty())
             {
                 world.crash(i, false);
@@ -249,7 +253,7 @@ impl LifecycleOperator {
         }
     }
 
-    fn work(&mut self, world: &mut World, elapsed_us: u64) {
+    fn step(&mut self, world: &mut World, elapsed_us: u64) {
         if let Some(faults) = self.faults.take_if(|_| elapsed_us >= self.calm_us) {
             world.faults = faults;
             schedule_fault(world);
@@ -283,7 +287,8 @@ impl LifecycleOperator {
         // The keyspace of an alteration is not found if its bucket was dropped meanwhile.
         let is_impossible = matches!(
             &reply.response,
-            Response::Rejected(why) if why.is_impossible() || matches!(why, Rejection::NotFound(_))
+            Response::Rejected(rejection)
+                if rejection.is_impossible() || matches!(rejection, Rejection::NotFound(_))
         );
         pending.send_at = world.now + 2 * POLL_US;
         pending.last_response = Some(reply.response.clone());
@@ -292,7 +297,7 @@ impl LifecycleOperator {
             self.pending = None;
             world.count("change rejected");
         } else if is_impossible {
-            // A bucket was created since the plan. It has no data yet.
+            // A bucket was created since the change was planned. It has no data yet.
             pending.apply.accept_loss = true;
         }
     }
@@ -308,9 +313,9 @@ impl LifecycleOperator {
 }
 
 impl Fault for LifecycleOperator {
-    /// Holds back the faults, so that a cluster gets a history even if they allow no change.
+    /// Defers the faults, so that the cluster evolves even if they would block every layout change.
     fn prepare(&mut self, world: &mut World) {
-        self.next_caller = world.actors.unused_callers(CALLERS);
+        self.next_caller = world.actors.first_unused_caller_id(CALLERS);
         let healthy = FaultModel {
             os_durability: world.faults.os_durability,
             parked_us_max: world.faults.parked_us_max,
@@ -323,7 +328,8 @@ impl Fault for LifecycleOperator {
 
     fn on_timer(&mut self, world: &mut World) {
         if world.fault_log.disaster.is_some() {
-            (self.pending, world.fault_log.calm_from) = (None, u64::MAX);
+            self.pending = None;
+            world.fault_log.calm_from = u64::MAX;
             if !world.healing {
                 self.resume_change(world);
                 force_layout(world);
@@ -334,7 +340,7 @@ impl Fault for LifecycleOperator {
         self.note_newest_layout(world);
         if !world.healing && !world.actors.needs(ActorRequirement::TimeToCreate) {
             let began_at = *self.began_at.get_or_insert(world.now);
-            self.work(world, world.now - began_at);
+            self.step(world, world.now - began_at);
         }
         self.send_pending(world);
         if !world.healing || self.pending.is_some() {
@@ -364,7 +370,7 @@ pub(crate) fn prepare_lifecycle(world: &mut World, seed: u64) {
     }
     let founders = members_of(&world.cluster.first_layout);
     world.cluster.gone = (0..NODES_MAX).filter(|i| !founders.contains(i)).collect();
-    // A set may have a single replica.
+    // A keyspace may have a single replica.
     world.cluster.n = 1;
     // The operator pauses changes instead of throttling them.
     world.cluster.limits.bootstrap_bytes_per_second = 1 << 30;

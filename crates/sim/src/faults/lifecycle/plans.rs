@@ -9,9 +9,9 @@ use super::*;
 use crate::faults::disaster::destroy_nodes;
 use crate::topology::{node_spec, region_of};
 
-/// The most nodes of a layout.
+/// The maximum number of nodes in a layout.
 const MEMBERS_MAX: usize = 7;
-/// The fewest nodes among which a majority can contradict a wrong clock, or declare a node dead.
+/// The minimum cluster size at which a majority can outvote a wrong clock or declare a node dead.
 const MAJORITY_MEMBERS_MIN: usize = 3;
 
 /// The kinds of planned changes.
@@ -44,7 +44,7 @@ pub(super) struct Planner {
     used: BTreeSet<usize>,
 }
 
-/// The request for the layout after `newest`.
+/// Builds the request for the layout that follows `newest`.
 fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayoutRequest {
     ApplyLayoutRequest {
         version: newest.version() + 1,
@@ -57,7 +57,7 @@ fn next_layout(newest: &Layout, nodes: Vec<NodeSpec>) -> ApplyLayoutRequest {
     }
 }
 
-/// The request for a layout in which only the weight of one node differs.
+/// Builds the request for a layout that changes only one node's weight.
 pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayoutRequest {
     let mut nodes = newest.nodes().to_vec();
     for spec in nodes.iter_mut().filter(|spec| spec.id.0 == node as u64) {
@@ -66,7 +66,7 @@ pub(super) fn reweight(newest: &Layout, node: usize) -> ApplyLayoutRequest {
     next_layout(newest, nodes)
 }
 
-/// Starts the nodes of a change that do not run yet.
+/// Starts the nodes of a layout change that are not yet running.
 fn enroll(world: &mut World, apply: &ApplyLayoutRequest) {
     for node in &apply.nodes {
         let i = node.id.0 as usize;
@@ -76,8 +76,8 @@ fn enroll(world: &mut World, apply: &ApplyLayoutRequest) {
     }
 }
 
-/// Whether a change leaves replicas for every set, and enough nodes for the faults of the seed.
-fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bool {
+/// Whether a change leaves replicas for every keyspace, and enough nodes for the seed's faults.
+fn is_feasible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bool {
     let Ok(next) = newest.next_altered(apply.nodes.clone(), &apply.alterations) else {
         return false;
     };
@@ -86,21 +86,22 @@ fn is_possible(world: &World, newest: &Layout, apply: &ApplyLayoutRequest) -> bo
     } else {
         1
     };
-    // Corruption stays unnoticed for a while, so the corrupt copy must not become the only one.
+    // Corruption goes undetected for a while, so the corrupt replica must not become the only one.
     let copies_min = if world.scope.may_corrupt() { 2 } else { 1 };
-    let keeps_copies = |set| {
-        let [old, new] = [newest, &next].map(|layout| layout.primaries(Partition(0), set).len());
+    let keeps_copies = |keyspace| {
+        let [old, new] =
+            [newest, &next].map(|layout| layout.primaries(Partition(0), keyspace).len());
         new >= old.clamp(1, copies_min)
     };
-    let sets = world.cluster.keyspaces();
-    (fewest..=MEMBERS_MAX).contains(&apply.nodes.len()) && sets.iter().all(keeps_copies)
+    let keyspaces = world.cluster.keyspaces();
+    (fewest..=MEMBERS_MAX).contains(&apply.nodes.len()) && keyspaces.iter().all(keeps_copies)
 }
 
 impl Planner {
     pub(super) fn new(seed: u64, first: &Layout) -> Self {
         Planner {
             rng: stream(seed, 73),
-            used: BTreeSet::from_iter(members_of(first)),
+            used: members_of(first).into_iter().collect(),
         }
     }
 
@@ -112,12 +113,14 @@ impl Planner {
         self.used.contains(&node)
     }
 
-    /// Up to `count` new nodes in a region.
+    /// Returns up to `count` unused nodes in a region.
     fn new_nodes(&self, world: &World, region: &str, count: usize) -> Vec<NodeSpec> {
-        let unused = (0..NODES_MAX).filter(|i| !self.used.contains(i));
-        let specs = unused.map(|i| node_spec(i, 1, world.profile.regions, world.cluster.machines));
-        let in_region = specs.filter(|spec| spec.region == region);
-        in_region.take(count).collect()
+        (0..NODES_MAX)
+            .filter(|i| !self.used.contains(i))
+            .map(|i| node_spec(i, 1, world.profile.regions, world.cluster.machines))
+            .filter(|spec| spec.region == region)
+            .take(count)
+            .collect()
     }
 
     /// Draws a change, and starts its new nodes. `None` if the drawn change is impossible.
@@ -137,28 +140,28 @@ impl Planner {
             ]
         };
         let step = *steps.choose(&mut self.rng)?;
-        let one = newest.nodes().choose(&mut self.rng)?;
+        let member = newest.nodes().choose(&mut self.rng)?;
         let mut apply = next_layout(newest, newest.nodes().to_vec());
         match step {
             Join => {
                 let count = self.rng.random_range(1..=2);
                 apply
                     .nodes
-                    .extend(self.new_nodes(world, &one.region, count));
+                    .extend(self.new_nodes(world, &member.region, count));
             }
             AddRegions => self.add_regions(world, newest, &mut apply),
             Alter => apply.alterations = vec![self.draw_alteration(world, newest)?],
-            Reweight => apply = reweight(newest, one.id.0 as usize),
+            Reweight => apply = reweight(newest, member.id.0 as usize),
             Replace => {
-                apply.nodes.retain(|node| node.id != one.id);
+                apply.nodes.retain(|node| node.id != member.id);
                 apply
                     .nodes
-                    .push(self.new_nodes(world, &one.region, 1).pop()?);
+                    .push(self.new_nodes(world, &member.region, 1).pop()?);
             }
-            Remove => apply.nodes.retain(|node| node.id != one.id),
+            Remove => apply.nodes.retain(|node| node.id != member.id),
         }
         let is_same = apply.nodes == newest.nodes() && apply.alterations.is_empty();
-        if is_same || !is_possible(world, newest, &apply) {
+        if is_same || !is_feasible(world, newest, &apply) {
             return None;
         }
         world.count(step.name());
@@ -166,10 +169,11 @@ impl Planner {
         Some(apply)
     }
 
-    /// Adds one region or all missing ones. Mostly, the linearizable sets get copies there at once.
+    /// Adds some or all of the missing regions, and usually extends the linearizable keyspaces to
+    /// them in the same change.
     fn add_regions(&mut self, world: &World, newest: &Layout, apply: &mut ApplyLayoutRequest) {
         let all = world.profile.regions;
-        let mut missing = Vec::from_iter((0..all).map(|i| region_of(i, all)));
+        let mut missing: Vec<_> = (0..all).map(|i| region_of(i, all)).collect();
         missing.retain(|region| newest.regions().all(|old| old != *region));
         missing.truncate(self.rng.random_range(1..all));
         let count = self.rng.random_range(1..=3);
@@ -179,22 +183,22 @@ impl Planner {
         if missing.is_empty() || self.rng.random_bool(0.25) {
             return;
         }
-        let regions = BTreeSet::from_iter(apply.nodes.iter().map(|node| node.region.clone()));
-        let sets = world.cluster.keyspaces().into_iter();
-        for set in sets.filter(|set| set.is_linearizable) {
+        let regions: BTreeSet<_> = apply.nodes.iter().map(|node| node.region.clone()).collect();
+        for keyspace in world.cluster.keyspaces() {
+            if !keyspace.is_linearizable {
+                continue;
+            }
             let to = Replication {
                 regions: Some(regions.iter().cloned().collect()),
-                ..newest.replication(&set)
+                ..newest.replication(&keyspace)
             };
-            apply
-                .alterations
-                .push(ReplicationChange { keyspace: set, to });
+            apply.alterations.push(ReplicationChange { keyspace, to });
         }
     }
 
     fn draw_alteration(&mut self, world: &World, newest: &Layout) -> Option<ReplicationChange> {
-        let set = world.cluster.keyspaces().choose(&mut self.rng)?.clone();
-        let mut regions = Vec::from_iter(newest.regions().map(str::to_owned));
+        let keyspace = world.cluster.keyspaces().choose(&mut self.rng)?.clone();
+        let mut regions: Vec<_> = newest.regions().map(str::to_owned).collect();
         let has_all = self.rng.random_bool(0.6);
         if !has_all {
             let count = self.rng.random_range(1..=regions.len());
@@ -204,20 +208,25 @@ impl Planner {
                 .collect();
         }
         let home = regions.choose(&mut self.rng).cloned();
+        let n = self.rng.random_range(1..=3);
+        let has_home = home.is_some() && self.rng.random_bool(0.5);
         let to = Replication {
-            n: self.rng.random_range(1..=3),
-            home: home.filter(|_| self.rng.random_bool(0.5)),
-            regions: (set.is_linearizable || !has_all).then_some(regions),
+            n,
+            home: if has_home { home } else { None },
+            regions: (keyspace.is_linearizable || !has_all).then_some(regions),
         };
-        Some(ReplicationChange { keyspace: set, to })
+        Some(ReplicationChange { keyspace, to })
     }
 
-    /// Destroys any number of members, but spares an intact one. A region that loses all its nodes
-    /// gets a new one. Does nothing if the drawn disaster is impossible.
+    /// Destroys a random subset of the members, provided that an intact one survives. A region that
+    /// loses all its nodes gets a new one. Does nothing if the drawn disaster is infeasible.
     pub(super) fn draw_disaster(&mut self, world: &mut World, newest: &Layout, disks: &DiskFaults) {
         let members = members_of(newest);
         let count = self.rng.random_range(1..=members.len());
-        let lost = BTreeSet::from_iter(members.choose_multiple(&mut self.rng, count).copied());
+        let lost: BTreeSet<_> = members
+            .choose_multiple(&mut self.rng, count)
+            .copied()
+            .collect();
         let mut survivors = newest.nodes().to_vec();
         survivors.retain(|node| !lost.contains(&(node.id.0 as usize)));
         let is_intact = |spec: &NodeSpec| {
@@ -226,10 +235,12 @@ impl Planner {
                 node.state() == LifecycleState::Active && node.layouts().newest() == newest
             })
         };
-        let mut lost_regions = Vec::from_iter(newest.regions());
+        let mut lost_regions: Vec<_> = newest.regions().collect();
         lost_regions.retain(|region| survivors.iter().all(|node| node.region != *region));
-        let successors = lost_regions.iter();
-        let successors = Vec::from_iter(successors.flat_map(|r| self.new_nodes(world, r, 1)));
+        let successors: Vec<_> = lost_regions
+            .iter()
+            .flat_map(|r| self.new_nodes(world, r, 1))
+            .collect();
         if !survivors.iter().any(is_intact) || successors.len() < lost_regions.len() {
             return;
         }
@@ -258,12 +269,12 @@ impl Planner {
             .nodes
             .push(self.new_nodes(world, &lost.region, 1).pop()?);
         apply.dead.insert(lost.id);
-        let sets = world.cluster.keyspaces();
+        let keyspaces = world.cluster.keyspaces();
         let is_safe = newest.nodes().len() >= MAJORITY_MEMBERS_MIN
-            && sets
+            && keyspaces
                 .iter()
-                .all(|set| newest.losses(set, &apply.dead).is_none())
-            && disks.may_lose(world, lost.id.0 as usize);
+                .all(|keyspace| newest.losses(keyspace, &apply.dead).is_none())
+            && disks.may_lose_data(world, lost.id.0 as usize);
         if !is_safe {
             return None;
         }

@@ -1,4 +1,4 @@
-//! The requests of the CRDT clients, and how these clients handle the responses.
+//! Request generation and response handling for the CRDT clients.
 
 use quorate_protocol::Get;
 use rand::seq::IndexedRandom;
@@ -12,7 +12,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const READS_KEPT: usize = 4;
 
 /// Wraps an operation so that it applies to a nested field of a map.
-fn nested(fields: &[&str], operation: Operation) -> Operation {
+fn nest_in_fields(fields: &[&str], operation: Operation) -> Operation {
     fields
         .iter()
         .rev()
@@ -22,15 +22,15 @@ fn nested(fields: &[&str], operation: Operation) -> Operation {
         })
 }
 
-/// Removes a field of a map.
-fn without(field: &str) -> Operation {
+/// Builds an operation that removes a map field.
+fn remove_field(field: &str) -> Operation {
     Operation::Update {
         update: BTreeMap::new(),
         remove: vec![field.parse().expect("a field")],
     }
 }
 
-fn change(id: u64, operations: &[Operation]) -> Action {
+fn change_action(id: u64, operations: &[Operation]) -> Action {
     Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         op_id: Some(format!("operation {id}")),
@@ -41,7 +41,7 @@ fn change(id: u64, operations: &[Operation]) -> Action {
 
 impl CrdtWorkload {
     /// Draws a client's next operation. Returns the operation and its request.
-    pub(super) fn next(&mut self, client: usize, now: u64) -> (CrdtEvent, Request) {
+    pub(super) fn draw_request(&mut self, client: usize, now: u64) -> (CrdtEvent, Request) {
         let kind = *self
             .created
             .choose(&mut self.rng)
@@ -50,30 +50,33 @@ impl CrdtWorkload {
         let key = format!("{kind}-{number}");
         let id = self.next_id;
         self.next_id += 1;
-        let reads = self.clients[client].reads.iter().rev();
-        let mut reads = reads.filter(|(of, ..)| *of == key);
-        let read = reads.next().cloned();
-        let read = read.filter(|_| self.rng.random_bool(0.7));
-        let (context, seen) = read.map(|(_, context, seen)| (context, seen)).unzip();
+        let last_read = self.clients[client]
+            .reads
+            .iter()
+            .rfind(|(read_key, ..)| *read_key == key);
+        let (context, seen) = match last_read.cloned() {
+            Some((_, context, seen)) if self.rng.random_bool(0.7) => (Some(context), Some(seen)),
+            _ => (None, None),
+        };
         let action = self.rng.random_range(0..100);
         let (object, effect, action) = match action {
             _ if action < self.mix.reads_percent => {
-                let nothing = Snapshot {
+                let empty = Snapshot {
                     start: now,
                     end: now,
                     strict: false,
                     session: None,
                     shown: [(key.clone(), Names::new())].into(),
                 };
-                (key.clone(), Effect::Read(Rc::new(nothing)), None)
+                (key.clone(), Effect::Read(Rc::new(empty)), None)
             }
             _ => {
                 let removes = action >= 100 - self.mix.removals_percent;
-                let (object, effect, action) = self.change(kind, &key, id, removes, seen);
+                let (object, effect, action) = self.draw_change(kind, &key, id, removes, seen);
                 (object, effect, Some(action))
             }
         };
-        let mut done = CrdtEvent {
+        let mut event = CrdtEvent {
             id,
             object,
             effect,
@@ -85,28 +88,33 @@ impl CrdtWorkload {
             fragile: false,
             session: self.clients[client].session.as_ref().map(Session::number),
         };
-        let (bucket, mut options) = (bucket_of(kind), self.options());
-        if let (Effect::Read(_), Some(_)) = (&done.effect, done.session) {
-            done.strict = false;
+        let bucket = bucket_of(kind);
+        let mut options = self.options();
+        if let (Effect::Read(_), Some(_)) = (&event.effect, event.session) {
+            event.strict = false;
             options.r = Some(Quorum::Count(1));
         }
         let Some(action) = action else {
             let get = Get::new(bucket, key, options);
-            return (done, Request::Get(get));
+            return (event, Request::Get(get));
         };
-        let context = context.filter(|_| matches!(done.effect, Effect::Remove(..)));
+        let context = if matches!(event.effect, Effect::Remove(..)) {
+            context
+        } else {
+            None
+        };
         let is_exclusive = context.is_some() && self.rng.random_bool(0.2);
         let write = KeyWrite {
             context,
             condition: is_exclusive.then_some(Condition::Unchanged),
             ..KeyWrite::new(bucket, key, action)
         };
-        (done, write_one(write, options))
+        (event, write_one(write, options))
     }
 
-    /// Draws a change of a key. Returns the object that it affects, its effect, and the action to
+    /// Draws a change to a key. Returns the affected object, the expected effect, and the action to
     /// send. `seen` is the client's last read of the key.
-    fn change(
+    fn draw_change(
         &mut self,
         kind: BucketKind,
         key: &str,
@@ -125,20 +133,26 @@ impl CrdtWorkload {
         if removes {
             let is_set = last.ends_with("set") || last.starts_with("set");
             if is_set && self.rng.random_bool(0.7) {
-                let element = self.element(id);
+                let element = self.draw_element(id);
                 let removal = Operation::Change {
                     add: Vec::new(),
                     remove: vec![element.clone()],
                 };
                 let effect = Effect::Remove(Some(element), seen);
-                return (object, effect, change(id, &[nested(fields, removal)]));
+                return (
+                    object,
+                    effect,
+                    change_action(id, &[nest_in_fields(fields, removal)]),
+                );
             }
             // Remove the whole key, or one of the fields that lead to the object.
             let depth = self.rng.random_range(0..=fields.len());
             let object = [&[key], &fields[..depth]].concat().join("/");
             let action = match fields[..depth].split_last() {
                 None => Action::Delete,
-                Some((field, above)) => change(id, &[nested(above, without(field))]),
+                Some((field, above)) => {
+                    change_action(id, &[nest_in_fields(above, remove_field(field))])
+                }
             };
             return (object, Effect::Remove(None, seen), action);
         }
@@ -150,44 +164,48 @@ impl CrdtWorkload {
         let (name, operation) = match last.rsplit('_').next().unwrap_or_default() {
             "flag" => ("on".to_owned(), Operation::Flag(true)),
             "register" => (text.clone(), Operation::Assign(text)),
-            "counter" => self.increment(kind, &object),
-            _ if kind == BucketKind::Counter => self.increment(kind, &object),
+            "counter" => self.next_increment(kind, &object),
+            _ if kind == BucketKind::Counter => self.next_increment(kind, &object),
             _ => {
-                let element = self.element(id);
-                let (add, remove) = (vec![element.clone()], Vec::new());
+                let element = self.draw_element(id);
+                let add = vec![element.clone()];
+                let remove = Vec::new();
                 (element, Operation::Change { add, remove })
             }
         };
-        let mut operations = vec![nested(fields, operation)];
-        // Sometimes also remove a field that does not exist. The coordinator then bases all changes
-        // of the request on what a read quorum shows.
+        let mut operations = vec![nest_in_fields(fields, operation)];
+        // Sometimes also remove a nonexistent field, which makes the coordinator base all of the
+        // request's changes on a quorum read.
         if kind == BucketKind::Map && self.rng.random_bool(0.3) {
-            operations.push(without("never_flag"));
+            operations.push(remove_field("never_flag"));
         }
-        (object, Effect::Add(name), change(id, &operations))
+        (object, Effect::Add(name), change_action(id, &operations))
     }
 
-    /// An element of a set: one of a few that are often added and removed, or a new one.
-    fn element(&mut self, id: u64) -> String {
+    /// Draws a set element: either one of a few that are often added and removed, or a new one.
+    fn draw_element(&mut self, id: u64) -> String {
         match self.rng.random_range(0..6) {
             common @ 0..3 => format!("e{common}"),
             _ => format!("x{}", id - id % 4),
         }
     }
 
-    /// The next increment of a counter, with its name.
-    fn increment(&mut self, kind: BucketKind, counter: &str) -> (String, Operation) {
+    /// Returns the name and operation of a counter's next increment.
+    fn next_increment(&mut self, kind: BucketKind, counter: &str) -> (String, Operation) {
         let slots = self.slots.entry(counter.to_owned()).or_default();
         let slot = *slots;
         *slots += 1;
         if *slots == SLOTS {
             *self.key_number.entry(kind).or_default() += 1;
         }
-        (slot.to_string(), Operation::Increment(amount(slot)))
+        (
+            slot.to_string(),
+            Operation::Increment(increment_amount(slot)),
+        )
     }
 
     /// Removes the session state from a response and stores it in the client's session.
-    fn open_session(
+    fn unwrap_session(
         &mut self,
         client: usize,
         request: &Request,
@@ -212,8 +230,8 @@ impl CrdtWorkload {
         }
     }
 
-    /// Handles the response to a request. Returns the request if the client is to send it again.
-    pub(super) fn end(
+    /// Handles a response or timeout. Returns the request to retry, if any.
+    pub(super) fn finish_request(
         &mut self,
         client: usize,
         request: Request,
@@ -228,14 +246,14 @@ impl CrdtWorkload {
         {
             response = None;
         }
-        let response = self.open_session(client, &request, response);
+        let response = self.unwrap_session(client, &request, response);
         let outcome = response.as_ref().map_or(Outcome::Unknown, Outcome::from);
-        if let (Effect::Read(nothing), Outcome::Ok) = (&done.effect, outcome) {
-            let mut seen = Snapshot::clone(nothing);
+        if let (Effect::Read(empty), Outcome::Ok) = (&done.effect, outcome) {
+            let mut seen = Snapshot::clone(empty);
             seen.end = now;
             seen.strict = done.strict;
             seen.session = done.session;
-            let context = show(&done.object, response, &mut seen.shown);
+            let context = collect_contents(&done.object, response, &mut seen.shown);
             let seen = Rc::new(seen);
             if let Some(context) = context {
                 let reads = &mut self.clients[client].reads;

@@ -1,6 +1,6 @@
-//! The CRDT clients: clients of counters, sets, maps and last-writer-wins buckets.
+//! Clients of counters, sets, maps and last-writer-wins buckets.
 //!
-//! Half of the seeds have CRDT clients. Each of them does one operation at a time.
+//! Runs in half of the seeds. Each client has one operation in flight at a time.
 
 mod clients;
 mod mix;
@@ -23,32 +23,36 @@ use crate::focus::{ID_EXPIRY_US, ISOLATED_NODE, TargetScenario};
 use crate::history::Outcome;
 use crate::profile::Profile;
 use crate::random::stream;
-use crate::requests::{client_timeout_us, draw_timeout_ms, of_kind, reading, set_bucket, within};
+use crate::requests::{
+    client_timeout_us, draw_timeout_ms, header_with_timeout, properties_with_kind, read_options,
+    set_bucket,
+};
 use crate::sessions::Session;
 use crate::topology::{HOME, region_of};
 use crate::types::{
-    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, amount, check_history, flatten,
+    CrdtEvent, Effect, KINDS, Names, SLOTS, Snapshot, Timing, check_history, flatten,
+    increment_amount,
 };
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
-/// The lowest caller id of the CRDT clients' requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 1 << 47;
-/// How long the clients of counters wait for their first bucket.
+/// How long clients in the counter profiles wait for the first bucket to be created.
 const CREATION_US_MAX: u64 = 30_000_000;
 
-/// A request that waits for its response. A client that retries an operation sends a new request.
+/// An in-flight request. Each retry of an operation is a separate request.
 struct PendingRequest {
-    /// The client. `None` if an operator creates a bucket.
+    /// The client, or `None` for an operator's bucket creation.
     client: Option<usize>,
     request: Request,
 }
 
 #[derive(Default)]
 struct Client {
-    /// The operation under way.
+    /// The operation in flight.
     busy: Option<CrdtEvent>,
     /// The latest reads: the key, the context and the result of each.
     reads: Vec<(String, Bytes, Rc<Snapshot>)>,
@@ -65,22 +69,22 @@ pub(crate) struct CrdtWorkload {
     operations_min: u64,
     /// The mean pause between two operations of a client, in microseconds.
     think_us: u64,
-    /// Whether fallbacks may take part.
+    /// Whether requests use sloppy quorums.
     sloppy: bool,
-    /// Replaces the default quorum, which overlaps only within a region.
+    /// Overrides the default quorum, whose reads and writes overlap only within a region.
     quorum: Option<Quorum>,
     /// Whether each read quorum of primaries overlaps with each write quorum.
     quorums_overlap: bool,
-    /// Whether only one node's clock jumps in this seed. Then the timestamps of the other nodes are
+    /// Whether at most one node's clock jumps in this seed, so that the other nodes' timestamps are
     /// correct.
     one_clock_jumps: bool,
     /// The buckets that have been created, by kind.
     created: Vec<BucketKind>,
-    /// The requests without a response, by caller id.
+    /// The in-flight requests, by caller id.
     pending_requests: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
     next_id: u64,
-    /// How many increments each counter has had.
+    /// The number of increments issued per counter.
     slots: BTreeMap<String, u32>,
     /// The number of the current key for each kind of bucket. The checks can distinguish only a
     /// limited number of increments of one counter. After that, the clients use a new key.
@@ -104,19 +108,19 @@ impl Client {
 }
 
 impl CrdtWorkload {
-    /// Creates the CRDT clients, if the seed has any.
+    /// Creates the workload, or returns `None` if this seed does not run it.
     pub(crate) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 1);
         let clients = rng.random_range(1..=3);
         rng.random_bool(0.5).then(|| Self::new(rng, clients))
     }
 
-    /// Creates the clients of a profile that has only counters.
-    pub(crate) fn of_counters(seed: u64, profile: &Profile) -> Self {
+    /// Creates the workload for a profile that uses only counters.
+    pub(crate) fn for_counters(seed: u64, profile: &Profile) -> Self {
         let mut rng = stream(seed, 1);
         let clients = rng.random_range(3..=6);
         let operations = rng.random_range(profile.operations.0..=profile.operations.1);
-        let (quorum, quorums_overlap) = if expires_ids(profile) {
+        let (quorum, quorums_overlap) = if expires_operation_ids(profile) {
             // The isolated node must accept increments, because they trigger pruning.
             (Some(Quorum::Count(1)), false)
         } else if rng.random_bool(0.5) {
@@ -164,22 +168,25 @@ impl CrdtWorkload {
         }
     }
 
-    /// An operator creates a bucket, and tries again until that succeeds. The operators are
-    /// numbered after the clients, in the order of [`CrdtMix::kinds`].
-    fn create(&mut self, world: &mut World, operator: usize) {
+    /// Sends an operator's bucket creation, and retries until it succeeds. Operators are numbered
+    /// after the clients, in the order of [`CrdtMix::kinds`].
+    fn create_bucket(&mut self, world: &mut World, operator: usize) {
         let kind = self.mix.kinds[operator - self.clients.len()];
         if !self.created.contains(&kind) {
-            let mut changes = of_kind(kind);
+            let mut changes = properties_with_kind(kind);
             changes.regions = restricts_crdts(world).then(|| vec![HOME.to_owned()]);
             self.submit(world, None, set_bucket(bucket_of(kind), changes));
             world.schedule(3_000_000, Event::Begin(CALLERS, operator));
         }
     }
 
-    fn pause(&mut self, world: &mut World, client: usize) {
+    fn schedule_next(&mut self, world: &mut World, client: usize) {
         let mut pause = self.rng.random_range(0..self.think_us * 2);
         let has_waited = &mut self.clients[client].has_waited_for_id_expiry;
-        if expires_ids(&world.profile) && !*has_waited && 2 * self.next_id >= self.operations_min {
+        if expires_operation_ids(&world.profile)
+            && !*has_waited
+            && 2 * self.next_id >= self.operations_min
+        {
             *has_waited = true;
             pause += ID_EXPIRY_US;
         }
@@ -192,7 +199,7 @@ impl CrdtWorkload {
             .is_some_and(|operation| operation.attempts > 1);
         // Known limitation: the majority prunes the id of a first attempt, so a retry that only
         // the isolated node has seen would count twice.
-        let avoids_isolated = is_retry && expires_ids(&world.profile);
+        let avoids_isolated = is_retry && expires_operation_ids(&world.profile);
         loop {
             let node = self.rng.random_range(0..world.cluster.hosts.len());
             if !avoids_isolated || node != ISOLATED_NODE {
@@ -205,7 +212,7 @@ impl CrdtWorkload {
     fn submit(&mut self, world: &mut World, client: Option<usize>, request: Request) {
         self.next_caller += 1;
         let node = self.draw_node(world, client);
-        let mut header = within(draw_timeout_ms(&mut self.rng));
+        let mut header = header_with_timeout(draw_timeout_ms(&mut self.rng));
         let session = client.and_then(|client| self.clients[client].session.as_ref());
         let key = request.target().map_or("", |(_, key)| key);
         header.session = session.map(|session| session.token(key).cloned().into_iter().collect());
@@ -228,11 +235,11 @@ impl CrdtWorkload {
         let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (bucket, key) in self.keys() {
             let response = world.read_at_rest(&bucket, &key);
-            let is_there = response
+            let exists = response
                 .as_ref()
                 .is_some_and(|response| response.name() == "Found");
-            // If nodes were permanently lost, the remaining nodes may not know the bucket or its
-            // kind. Then they cannot respond to the read.
+            // After a permanent loss of nodes, the survivors may not know the bucket or its kind,
+            // and thus cannot serve the read.
             let is_rejected = matches!(
                 response,
                 Some(
@@ -241,17 +248,17 @@ impl CrdtWorkload {
             );
             let is_gone = world.fault_log.disaster.is_some() && is_rejected;
             let keys = listed.entry(bucket.clone()).or_default();
-            if is_there {
+            if exists {
                 keys.push(key.clone());
             } else if response != Some(KeyResponse::Absent.into()) && !is_gone {
                 world.violations.push(format!(
                     "key {key}: at rest, a read of all replicas gave {response:?}"
                 ));
             }
-            // The remaining nodes may not know that this is an `lww` bucket. Then they keep
+            // The surviving nodes may not know that this is an `lww` bucket, and thus keep
             // siblings.
             let mut found = BTreeMap::new();
-            show(&key, response, &mut found);
+            collect_contents(&key, response, &mut found);
             let has_siblings =
                 bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
             if world.fault_log.disaster.is_some() && has_siblings {
@@ -264,7 +271,7 @@ impl CrdtWorkload {
             let list = Request::List(ListRequest {
                 bucket: bucket.clone(),
                 limit: 1_000,
-                options: reading(Quorum::All),
+                options: read_options(Quorum::All),
                 ..ListRequest::default()
             });
             let response = world.submit_and_wait(list);
@@ -284,9 +291,9 @@ impl CrdtWorkload {
         at_rest
     }
 
-    /// Ends all operations under way, and marks the operations for which guarantees are waived
-    /// because disks lost data or nodes were permanently lost.
-    fn close(&mut self, world: &World) {
+    /// Ends all in-flight operations, and marks those whose guarantees are waived because of lost
+    /// data or permanently lost nodes.
+    fn close_history(&mut self, world: &World) {
         for client in &mut self.clients {
             if let Some(mut done) = client.busy.take() {
                 done.end = u64::MAX;
@@ -301,12 +308,12 @@ impl CrdtWorkload {
         let may_lose_both =
             restricts_crdts(world) && world.stats.events.contains_key(&NodeEvent::LossDetected);
         for done in &mut self.done {
-            let key = crate::types::root(&done.object);
-            let was_under_way = world.fault_log.losses.iter().any(|loss| {
+            let key = crate::types::root_key(&done.object);
+            let overlaps_loss = world.fault_log.losses.iter().any(|loss| {
                 let affects_key = loss.key.as_deref().is_none_or(|lost| lost == key);
                 affects_key && done.start <= loss.at && (loss.at <= done.end || may_lose_both)
             });
-            done.fragile = was_under_way || world.fault_log.disaster.is_some();
+            done.fragile = overlaps_loss || world.fault_log.disaster.is_some();
             done.strict &= !has_lost_data;
             if let Effect::Read(seen) | Effect::Remove(_, Some(seen)) = &mut done.effect
                 && has_lost_data
@@ -321,9 +328,8 @@ impl CrdtWorkload {
     }
 }
 
-/// Adds the contents of a key, as a response shows them, to `into`. Returns the context of the
-/// response.
-fn show(
+/// Adds the key's contents from a response to `into`, and returns the response's context.
+fn collect_contents(
     key: &str,
     response: Option<Response>,
     into: &mut BTreeMap<String, Names>,
@@ -337,10 +343,10 @@ fn show(
             flatten(key, &value, into);
         }
         KeyContent::Values { siblings, .. } => {
-            let text = |s: &quorate_protocol::LiveValue| {
-                String::from_utf8_lossy(&s.value.data).into_owned()
-            };
-            let names = siblings.iter().map(|s| (text(s), 1)).collect();
+            let names = siblings
+                .iter()
+                .map(|sibling| (String::from_utf8_lossy(&sibling.value.data).into_owned(), 1))
+                .collect();
             into.insert(key.to_owned(), names);
         }
     }
@@ -372,17 +378,17 @@ impl Workload for CrdtWorkload {
             return;
         }
         if client >= self.clients.len() {
-            return self.create(world, client);
+            return self.create_bucket(world, client);
         }
         if self.created.is_empty() {
             // The run must end even if the faults prevent every bucket creation.
             if world.profile.counters && world.now > CREATION_US_MAX {
                 self.operations_min = 0;
             }
-            return self.pause(world, client);
+            return self.schedule_next(world, client);
         }
-        let (done, request) = self.next(client, world.now);
-        self.clients[client].busy = Some(done);
+        let (event, request) = self.draw_request(client, world.now);
+        self.clients[client].busy = Some(event);
         self.submit(world, Some(client), request);
     }
 
@@ -392,7 +398,7 @@ impl Workload for CrdtWorkload {
 
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         let Some(PendingRequest { client, request }) = self.pending_requests.remove(&caller) else {
-            return; // The request has its response already.
+            return; // The request has already completed.
         };
         let Some(client) = client else {
             if let Some(Response::Bucket(bucket)) = response
@@ -403,20 +409,20 @@ impl Workload for CrdtWorkload {
             }
             return;
         };
-        match self.end(client, request, world.now, response) {
-            Some(again) if !world.healing => {
+        match self.finish_request(client, request, world.now, response) {
+            Some(retry) if !world.healing => {
                 world.count("sent again");
-                self.submit(world, Some(client), again);
+                self.submit(world, Some(client), retry);
             }
             Some(_) => {}
-            None => self.pause(world, client),
+            None => self.schedule_next(world, client),
         }
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
         match need {
             ActorRequirement::MoreOperations => self.next_id < self.operations_min,
-            // The profiles that these clients drive alone do not compare bucket tables.
+            // Profiles that run only this workload do not compare bucket tables.
             ActorRequirement::TimeToCompareTables => self.operations_min == 0,
             ActorRequirement::OneWrongClock => self.one_clock_jumps,
             _ => false,
@@ -424,18 +430,19 @@ impl Workload for CrdtWorkload {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let keys = KINDS.into_iter().flat_map(|kind| {
-            let last = self.key_number.get(&kind).copied().unwrap_or(0);
-            let is_created = self.created.contains(&kind);
-            let keys = (0..=last).filter(move |_| is_created);
-            keys.map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
-        });
-        keys.collect()
+        KINDS
+            .into_iter()
+            .filter(|kind| self.created.contains(kind))
+            .flat_map(|kind| {
+                let last = self.key_number.get(&kind).copied().unwrap_or(0);
+                (0..=last).map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
+            })
+            .collect()
     }
 
     fn check(&mut self, world: &mut World) {
         let at_rest = self.read_all(world);
-        self.close(world);
+        self.close_history(world);
         for done in &self.done {
             let name = match (&done.effect, done.outcome) {
                 (_, Outcome::Fail) => "CRDT: rejected",
@@ -462,16 +469,17 @@ impl Workload for CrdtWorkload {
 }
 
 /// Whether the clients work in two bursts, between which their operation ids expire.
-fn expires_ids(profile: &Profile) -> bool {
+fn expires_operation_ids(profile: &Profile) -> bool {
     profile.focus == Some(TargetScenario::ExpiredIds)
 }
 
-/// Whether a node may hold data of buckets with CRDTs.
+/// Whether a node is allowed to store data of the CRDT buckets.
 pub(crate) fn may_hold_crdt(world: &World, node: usize) -> bool {
     !restricts_crdts(world) || region_of(node, world.profile.regions) == HOME
 }
 
-/// Whether the buckets with CRDTs stay in [`HOME`]. Alterations would move them.
+/// Whether the CRDT buckets are restricted to [`HOME`]. They are not in profiles with alterations,
+/// which would move them.
 pub(crate) fn restricts_crdts(world: &World) -> bool {
     world.profile.regions > 1 && !world.profile.alterations && !world.profile.counters
 }

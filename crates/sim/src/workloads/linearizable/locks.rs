@@ -1,10 +1,11 @@
-//! Clients that compete for one lock. They wait or only try, renew, release, and sometimes die.
+//! Clients that compete for one lock. They use blocking and non-blocking acquisition, renew and
+//! release the lock, and sometimes crash.
 //!
 //! - No client is granted the lock while another one may still rely on its lease.
-//! - Fencing tokens rise from holder to holder.
-//! - At rest, dead holders and waiters delay a try-lock by at most one lease.
+//! - Fencing tokens increase from one holder to the next.
+//! - After convergence, dead holders and waiters delay a try-lock by at most one lease.
 //!
-//! A forced layout voids the first two rules.
+//! A forced layout change voids the first two rules.
 
 use quorate_node::Event as NodeEvent;
 use quorate_protocol::{Action, KeyWrite, LockClient, LockOperation, LockOutcome, Write};
@@ -15,7 +16,7 @@ use super::*;
 use crate::profile::Mutant;
 use crate::random::stream;
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 15 << CALLER_BITS;
 const KEY: &str = "lock";
 const LEASE_MS: u32 = 1_000;
@@ -23,11 +24,11 @@ const LEASE_US: u64 = LEASE_MS as u64 * 1_000;
 
 #[derive(Default)]
 struct Client {
-    /// The number of its earlier acquisitions.
+    /// The number of earlier acquisition attempts. It makes each client id unique.
     turn: u32,
-    /// When its lease ends, if it has acquired the lock.
+    /// The end of the client's lease, if it has acquired the lock.
     holds_until: Option<u64>,
-    /// The caller id of its request in flight, and when it sent that.
+    /// The caller id and send time of the in-flight request.
     pending: Option<(u64, u64)>,
 }
 
@@ -57,8 +58,8 @@ fn acquire(id: String, waits: bool) -> LockOperation {
 }
 
 impl LockWorkload {
-    /// Also lets `others` create the bucket of the lock.
-    pub(crate) fn beside(seed: u64, others: &mut LinearizableWorkload) -> Self {
+    /// Creates the workload, and registers the lock's bucket with `others`, which creates it.
+    pub(crate) fn alongside(seed: u64, others: &mut LinearizableWorkload) -> Self {
         others
             .missing
             .insert(bucket_of(BucketKind::MultiValue), None);
@@ -70,7 +71,7 @@ impl LockWorkload {
         }
     }
 
-    /// Draws the next operation of a client. `None` if it dies, or has lost its lease.
+    /// Draws a client's next operation. Returns `None` if the client crashes or has lost its lease.
     fn draw_operation(&mut self, now: u64, number: usize) -> Option<LockOperation> {
         let client = &mut self.clients[number];
         let id = format!("{number}-{}", client.turn);
@@ -81,12 +82,20 @@ impl LockWorkload {
             Some(_) if self.rng.random_bool(0.8) => return Some(LockOperation::Renew(id)),
             Some(_) => Some(LockOperation::Release(id)),
         };
-        (client.turn, client.holds_until) = (client.turn + 1, None);
+        client.turn += 1;
+        client.holds_until = None;
         last
     }
 
-    /// Checks the result of a request whose lease would last `until` then.
-    fn on_outcome(&mut self, now: u64, number: usize, until: u64, outcome: &LockOutcome) -> bool {
+    /// Records the outcome of a request whose lease would end at `until`. Returns false if the
+    /// outcome violates an invariant.
+    fn record_outcome(
+        &mut self,
+        now: u64,
+        number: usize,
+        until: u64,
+        outcome: &LockOutcome,
+    ) -> bool {
         let holds = |client: &Client| client.holds_until > Some(now);
         match *outcome {
             LockOutcome::Acquired { token } if until > now => {
@@ -119,11 +128,9 @@ impl Workload for LockWorkload {
         if world.healing {
             return;
         }
-        let operation = self.draw_operation(world.now, number);
-        let Some(mut operation) =
-            operation.filter(|_| !world.actors.needs(ActorRequirement::TimeToCreate))
-        else {
-            return world.schedule(CREATE_US, Event::Begin(CALLERS, number));
+        let mut operation = match self.draw_operation(world.now, number) {
+            Some(operation) if !world.actors.needs(ActorRequirement::TimeToCreate) => operation,
+            _ => return world.schedule(CREATE_US, Event::Begin(CALLERS, number)),
         };
         if let LockOperation::Acquire { client, .. } = &mut operation
             && world.profile.mutant == Some(Mutant::ProlongLeases)
@@ -133,7 +140,8 @@ impl Workload for LockWorkload {
         self.next_caller += 1;
         self.clients[number].pending = Some((self.next_caller, world.now));
         let node = *world.client_nodes().choose(&mut self.rng).expect("a node");
-        let (caller, header) = (self.next_caller, within(LEASE_MS));
+        let caller = self.next_caller;
+        let header = header_with_timeout(LEASE_MS);
         world.call(node, LEASE_US, caller, header, request(operation));
     }
 
@@ -149,7 +157,9 @@ impl Workload for LockWorkload {
 
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
         for number in 0..self.clients.len() {
-            let Some((_, sent_at)) = self.clients[number].pending.take_if(|it| it.0 == caller)
+            let Some((_, sent_at)) = self.clients[number]
+                .pending
+                .take_if(|pending| pending.0 == caller)
             else {
                 continue;
             };
@@ -162,7 +172,7 @@ impl Workload for LockWorkload {
                     Some(Mutant::ShortenLeases) => 2 * LEASE_US,
                     _ => LEASE_US,
                 };
-                if !self.on_outcome(world.now, number, sent_at + lease_us, outcome)
+                if !self.record_outcome(world.now, number, sent_at + lease_us, outcome)
                     && world.fault_log.disaster.is_none()
                 {
                     let leases = self.clients.each_ref().map(|client| client.holds_until);
@@ -182,7 +192,7 @@ impl Workload for LockWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        // Each new term restarts the leases, and the first attempt may begin one.
+        // A new Paxos term restarts the leases, and the first attempt may start one.
         let terms = |world: &World| world.stats.events.get(&NodeEvent::BallotPrepared).copied();
         for _ in 0..5 {
             let before = terms(world);

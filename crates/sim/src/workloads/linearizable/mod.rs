@@ -1,12 +1,13 @@
-//! Clients of linearizable buckets. The `linearizable` profiles have only this workload, and
-//! `locks`. In `lifecycle`, it runs beside others, and that profile controls faults and layouts.
+//! Clients of linearizable buckets. The `linearizable` profiles run only this workload and `locks`.
+//! The `lifecycle` profile runs it alongside other workloads, and controls faults and layouts
+//! itself.
 //!
 //! The faults begin once the buckets exist. A few clients then work on two objects. They send their
 //! requests in bursts, and each fault happens during a burst, so that it interrupts a round.
 //!
-//! - The history of each object is linearizable, and its fencing tokens rise (`checker`).
+//! - The history of each object is linearizable, and its fencing tokens increase (`checker`).
 //! - No replica merges an entry that is not chosen (`proposals`).
-//! - No node sends a hint. At rest, all logs are empty.
+//! - No node sends a hint. After convergence, all Paxos logs are empty.
 //! - While operators only restart nodes and change the layout, no request fails.
 //! - While one link is cut or a minority is down, a client that repeats its request at a running
 //!   node succeeds within three seconds.
@@ -29,11 +30,13 @@ pub(crate) use self::locks::LockWorkload;
 use self::objects::{Object, ObjectKind, bucket_of};
 use self::outage::Outage;
 use self::proposals::ProposalTracker;
-use super::{CREATE_US, is_failure_of_restart};
+use super::{CREATE_US, is_restart_failure};
 use crate::clients::TIMEOUT_MS_MAX;
 use crate::history::Outcome;
 use crate::random::SharedRng;
-use crate::requests::{client_timeout_us, draw_timeout_ms, of_kind, set_bucket, within};
+use crate::requests::{
+    client_timeout_us, draw_timeout_ms, header_with_timeout, properties_with_kind, set_bucket,
+};
 use crate::topology::region_of;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, Observation, SyncPoint, Workload};
@@ -41,24 +44,24 @@ use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 use crate::{REQUESTS_SENT, REQUESTS_SUCCEEDED};
 
-/// The lowest caller id of these requests.
+/// The first caller id of this workload.
 const CALLERS: u64 = 14 << CALLER_BITS;
-/// How long the clients work, in microseconds.
+/// How long the clients run, in microseconds.
 const WORK_US: u64 = 10_000_000;
-/// The same in the profile `lifecycle`.
+/// How long the clients run in the `lifecycle` profile, in microseconds.
 const LIFECYCLE_WORK_US: u64 = 40_000_000;
 /// How often a paused client checks whether it can continue, in microseconds.
 const POLL_US: u64 = 10_000;
 /// The time between two bursts, in microseconds.
 const BURST_GAP_US: u64 = 250_000;
-/// The time in which a client must succeed in the profile `linearizable-cuts`.
+/// The deadline for a client to succeed in the `linearizable-cuts` profile.
 const RECOVERY_US_MAX: u64 = 3_000_000;
-/// The timeout of each request in that profile. On the slowest network, a request that moves the
-/// ownership takes more than half of it.
+/// The request timeout in the `linearizable-cuts` profile. On the slowest network, a request that
+/// transfers ownership takes more than half of it.
 const CUT_TIMEOUT_MS: u32 = 1_400;
-/// The same in the profile `linearizable-moves`.
+/// The request timeout in the `linearizable-moves` profile.
 const MOVE_TIMEOUT_MS: u32 = 700;
-/// How often a client sends an increment with an operation id.
+/// The maximum number of attempts for an increment with an operation id.
 const ATTEMPTS_MAX: u32 = 3;
 const CLIENTS: usize = 4;
 /// The client number of the operator, who creates the buckets and triggers the faults.
@@ -68,10 +71,10 @@ const GROUP_BY: &str = "/";
 /// A client's task. In the `linearizable-cuts` profile, it is retried until it succeeds.
 #[derive(Clone, Copy)]
 struct Task {
-    /// The position of its object in [`LinearizableWorkload::current`].
+    /// The index of the task's object in [`LinearizableWorkload::current`].
     slot: usize,
     writes: bool,
-    /// The reservation of a script.
+    /// The reservation id, if the task is a script.
     reservation: Option<u32>,
     node: usize,
     /// The epoch of the node when the task began. `None` if the node was down.
@@ -79,16 +82,16 @@ struct Task {
     since: u64,
 }
 
-/// A request that waits for its response.
+/// An in-flight request.
 struct PendingRequest {
     client: usize,
     task: Task,
     object: usize,
-    /// Its position in the history of the object.
+    /// The request's index in the object's history.
     id: usize,
     request: Request,
     attempts: u32,
-    /// Whether its node was being restarted when it was sent.
+    /// Whether the target node was restarting when the request was sent.
     met_restart: bool,
 }
 
@@ -96,9 +99,9 @@ struct PendingRequest {
 pub(crate) struct LinearizableWorkload {
     rng: SharedRng,
     objects: Vec<Object>,
-    /// The objects on which the clients work now.
+    /// The indexes of the objects currently in use.
     current: [usize; 2],
-    /// The task with which each client continues, if it does not draw a new one.
+    /// The task that each client resumes next. If `None`, the client draws a new one.
     tasks: [Option<Task>; CLIENTS],
     pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
@@ -106,13 +109,13 @@ pub(crate) struct LinearizableWorkload {
     missing: BTreeMap<String, Option<Response>>,
     /// The bucket of each creation, by caller id.
     creations: BTreeMap<u64, String>,
-    /// When the clients end. `None` until they have begun.
+    /// When the clients stop. `None` until they have started.
     ends_at: Option<u64>,
     has_ended: bool,
     has_sent_hint: bool,
     /// The `n` of the buckets, unless it is the default.
     copies: Option<u8>,
-    /// One for each of the current objects.
+    /// An outage tracker for each current object.
     outages: [Outage; 2],
     proposals: ProposalTracker,
 }
@@ -122,32 +125,35 @@ fn until_burst_us(world: &World) -> u64 {
     BURST_GAP_US - world.now % BURST_GAP_US
 }
 
-fn creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
-    let all = world.profile.regions;
-    let names = (0..all).map(|node| region_of(node, all));
-    let names = names.filter(|name| {
-        world
-            .cluster
-            .first_layout
-            .regions()
-            .any(|first| first == *name)
-    });
+fn bucket_creation(world: &World, kind: BucketKind, n: Option<u8>) -> Request {
+    let region_count = world.profile.regions;
+    let names = (0..region_count)
+        .map(|node| region_of(node, region_count))
+        .filter(|name| {
+            world
+                .cluster
+                .first_layout
+                .regions()
+                .any(|first| first == *name)
+        });
     let changes = PropertyChanges {
         n,
         consistency: Some(Consistency::Linearizable),
-        regions: (all > 1).then(|| names.map(str::to_owned).collect()),
+        regions: (region_count > 1).then(|| names.map(str::to_owned).collect()),
         group_by: (kind != BucketKind::Redis).then(|| GROUP_BY.to_owned()),
-        ..of_kind(kind)
+        ..properties_with_kind(kind)
     };
     set_bucket(bucket_of(kind), changes)
 }
 
 impl LinearizableWorkload {
     pub(crate) fn new(mut rng: SharedRng) -> Self {
-        let objects = Vec::from_iter((0..2).map(|number| {
-            let purpose = ObjectKind::ALL[rng.random_range(0..ObjectKind::ALL.len())];
-            Object::new(purpose, number)
-        }));
+        let objects: Vec<_> = (0..2)
+            .map(|number| {
+                let purpose = ObjectKind::ALL[rng.random_range(0..ObjectKind::ALL.len())];
+                Object::new(purpose, number)
+            })
+            .collect();
         let keys = objects.iter().flat_map(|object| &object.keys);
         let missing = keys.map(|(bucket, _)| (bucket.clone(), None)).collect();
         LinearizableWorkload {
@@ -177,14 +183,15 @@ impl LinearizableWorkload {
         world.schedule(CREATE_US, Event::Begin(CALLERS, OPERATOR));
         for kind in BucketKind::ALL {
             if self.missing.contains_key(&bucket_of(kind)) {
-                let (caller, request) = (self.new_caller(), creation(world, kind, self.copies));
+                let caller = self.new_caller();
+                let request = bucket_creation(world, kind, self.copies);
                 self.creations.insert(caller, bucket_of(kind));
-                world.submit(0, caller, within(TIMEOUT_MS_MAX), request);
+                world.submit(0, caller, header_with_timeout(TIMEOUT_MS_MAX), request);
             }
         }
     }
 
-    /// Starts the clients, and announces their bursts.
+    /// Starts the clients, and publishes their burst schedule for the faults.
     fn begin_work(&mut self, world: &mut World) {
         let first_us = until_burst_us(world);
         let work_us = if world.profile.lifecycle {
@@ -224,16 +231,17 @@ impl LinearizableWorkload {
     }
 
     fn begin_request(&mut self, world: &mut World, client: usize) {
-        let task = self.tasks[client].take();
-        let task = task.unwrap_or_else(|| self.draw_task(world));
+        let task = self.tasks[client]
+            .take()
+            .unwrap_or_else(|| self.draw_task(world));
         let last = &self.objects[self.current[task.slot]];
         if last.is_full() || (last.is_voided && !world.cluster.has_lost_members()) {
             let next = Object::new(last.purpose, self.objects.len());
             self.current[task.slot] = self.objects.len();
             self.objects.push(next);
         }
-        let at = self.current[task.slot];
-        let object = &mut self.objects[at];
+        let index = self.current[task.slot];
+        let object = &mut self.objects[index];
         let mut op = Op {
             node: task.node,
             start: world.now,
@@ -247,7 +255,7 @@ impl LinearizableWorkload {
         let pending = PendingRequest {
             client,
             task,
-            object: at,
+            object: index,
             id: object.history.len(),
             request,
             attempts: 1,
@@ -270,8 +278,10 @@ impl LinearizableWorkload {
         } else {
             draw_timeout_ms(&mut self.rng)
         };
-        let (node, request) = (pending.task.node, pending.request.clone());
-        let (caller, header) = (self.new_caller(), within(timeout_ms));
+        let node = pending.task.node;
+        let request = pending.request.clone();
+        let caller = self.new_caller();
+        let header = header_with_timeout(timeout_ms);
         world.call(node, client_timeout_us(timeout_ms), caller, header, request);
         self.pending.insert(caller, pending);
     }
@@ -288,21 +298,21 @@ impl LinearizableWorkload {
             return;
         }
         let is_restarted = pending.met_restart || world.fault_log.restarted == Some(node);
-        let has_failed = response.is_none_or(is_failure_of_restart);
+        let has_failed = response.is_none_or(is_restart_failure);
         let since = pending.task.since.max(world.fault_log.cut_changed_at);
-        let why = if world.profile.restarts && !is_restarted && has_failed {
+        let problem = if world.profile.restarts && !is_restarted && has_failed {
             "has failed during an ownership transfer".to_owned()
         } else if world.profile.cuts && world.now > since + RECOVERY_US_MAX {
             format!("ends too late, because its client has tried since {since}")
         } else {
             return;
         };
-        let why = format!("{} {why}, at {}: {response:?}", pending.id, world.now);
+        let reason = format!("{} {problem}, at {}: {response:?}", pending.id, world.now);
         let object = &self.objects[pending.object];
-        world.violations.push(object.violation(&why));
+        world.violations.push(object.violation(&reason));
     }
 
-    /// Ends a request with its response, or without one if the client gives up.
+    /// Completes a request. `response` is `None` if the client timed out.
     fn end_request(
         &mut self,
         world: &mut World,
@@ -310,18 +320,19 @@ impl LinearizableWorkload {
         response: Option<Response>,
     ) {
         self.check_liveness(world, &pending, response.as_ref());
-        let (object, id) = (&mut self.objects[pending.object], pending.id);
+        let object = &mut self.objects[pending.object];
+        let id = pending.id;
         object.history[id].end = world.now;
         match response {
             Some(response) if pending.attempts == 1 => {
-                if let Err(why) = object.record(id, &pending.request, response)
+                if let Err(reason) = object.record(id, &pending.request, response)
                     && !object.is_voided
                 {
-                    world.violations.push(object.violation(&why));
+                    world.violations.push(object.violation(&reason));
                 }
             }
-            // Any attempt may have made the write. So a rejection proves nothing, and the token and
-            // the value may be from a later moment.
+            // Any attempt may have applied the write, so a rejection proves nothing, and the
+            // returned token and value may reflect a later state.
             Some(response) if Outcome::from(&response) == Outcome::Ok => {
                 object.history[id].status = Status::Succeeded;
                 world.count("linearizable: retry");
@@ -332,7 +343,7 @@ impl LinearizableWorkload {
         if world.profile.lifecycle {
             let has_failed = matches!(status, Status::Rejected | Status::Unknown);
             let error = has_failed.then_some(object.history[id].errors.as_str());
-            self.outages[pending.task.slot].note(world, pending.task.since, error);
+            self.outages[pending.task.slot].record(world, pending.task.since, error);
         }
         let may_retry = world.profile.faults && !world.healing && pending.attempts < ATTEMPTS_MAX;
         if may_retry
@@ -353,11 +364,11 @@ impl LinearizableWorkload {
             Status::Unknown => "linearizable: unknown",
         };
         world.count(name);
-        self.plan_next(world, &pending, status);
+        self.schedule_next(world, &pending, status);
     }
 
-    /// Plans the next request of a client.
-    fn plan_next(&mut self, world: &mut World, last: &PendingRequest, status: Status) {
+    /// Schedules a client's next request.
+    fn schedule_next(&mut self, world: &mut World, last: &PendingRequest, status: Status) {
         let task = last.task;
         let has_failed = matches!(status, Status::Rejected | Status::Unknown);
         let is_running =
@@ -393,9 +404,9 @@ impl Workload for LinearizableWorkload {
 
     fn begin(&mut self, world: &mut World, client: usize) {
         if world.fault_log.disaster.is_some() && world.cluster.has_lost_members() {
-            self.objects
-                .iter_mut()
-                .for_each(|object| object.is_voided = true);
+            for object in &mut self.objects {
+                object.is_voided = true;
+            }
         }
         self.has_ended |= world.healing || self.ends_at.is_some_and(|at| at <= world.now);
         if self.has_ended {
@@ -414,7 +425,8 @@ impl Workload for LinearizableWorkload {
         }
     }
 
-    /// The client gets its response at once, because shorter intervals make the check stricter.
+    /// Delivers the response without delay, because shorter intervals make the linearizability
+    /// check stricter.
     fn on_response(
         &mut self,
         world: &mut World,
@@ -478,16 +490,16 @@ impl Workload for LinearizableWorkload {
 
     fn check(&mut self, world: &mut World) {
         if !self.missing.is_empty() {
-            let why = format!("buckets cannot be created: {:?}", self.missing);
-            return world.violations.push(why);
+            let reason = format!("buckets cannot be created: {:?}", self.missing);
+            return world.violations.push(reason);
         }
         if self.has_sent_hint {
-            let why = "a node has sent a hint for a linearizable bucket".to_owned();
-            world.violations.push(why);
+            let reason = "a node has sent a hint for a linearizable bucket".to_owned();
+            world.violations.push(reason);
         }
         for object in &mut self.objects {
-            if let Err(why) = object.check_at_rest(world) {
-                world.violations.push(object.violation(&why));
+            if let Err(reason) = object.check_at_rest(world) {
+                world.violations.push(object.violation(&reason));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The objects on which the clients work: their requests, and the states that responses show.
+//! The objects under test: builds their requests, and decodes their state from responses.
 //!
 //! An object is one key, or two keys of a group that all writes change together. Each write stores
 //! its [`bit`] as a number, so that the sum of the numbers in a value is the state.
@@ -13,15 +13,16 @@ use quorate_protocol::{
 
 use super::checker::{self, Effect, Op, Precondition, Status, bit};
 use super::*;
-use crate::workloads::redis::{command, write_to};
+use crate::workloads::redis::{change_write, command};
 
-/// The number of requests after which clients take a new object. The reads at rest come on top.
+/// The number of requests after which clients switch to a new object, excluding the final reads.
 const REQUESTS_MAX: usize = 56;
-/// The same for writes with unknown outcomes. Each of them can double the time of the check.
+/// The limit on writes with unknown outcomes per object. Each one can double the checker's run
+/// time.
 const PENDING_MAX: usize = 12;
-/// The time to live of a lease, in milliseconds. Nodes allow no shorter one.
+/// The TTL of a lease in milliseconds, which is the minimum that nodes accept.
 const LEASE_MS: u64 = 1_000;
-/// How often the read at rest is tried.
+/// The maximum number of attempts for the final read after convergence.
 const READS_AT_REST_MAX: usize = 3;
 
 /// The access pattern of an object.
@@ -30,18 +31,18 @@ pub(super) enum ObjectKind {
     /// Blind puts, compare-and-set, create-if-absent and deletes.
     Register,
     Lww,
-    /// The same, with values that expire.
+    /// Like `Register`, but with expiring values.
     Lease,
-    /// Increments, also with a bound and with an operation id.
+    /// Increments, some with a bound or an operation id.
     Counter,
     Set,
     /// Each write changes two fields.
     Map,
     /// Each write changes a set and a counter.
     Batch,
-    /// `INCRBY`, also by scripts.
+    /// `INCRBY`, directly or from scripts.
     RedisNumber,
-    /// `APPEND` to two keys of a hash tag, also by scripts.
+    /// `APPEND` to two keys with the same hash tag, directly or from scripts.
     RedisLog,
     /// `SETNX`, `SET` and `DEL`.
     RedisLock,
@@ -61,7 +62,7 @@ impl ObjectKind {
         ObjectKind::RedisLock,
     ];
 
-    /// The kind of each key.
+    /// Returns the bucket kind of each of the object's keys.
     pub(super) fn kinds(self) -> &'static [BucketKind] {
         match self {
             ObjectKind::Register | ObjectKind::Lease => &[BucketKind::MultiValue],
@@ -75,7 +76,7 @@ impl ObjectKind {
         }
     }
 
-    /// Whether clients run scripts, which read and then write on a condition.
+    /// Whether clients run scripts, which are a read followed by a conditional write.
     pub(super) fn has_scripts(self) -> bool {
         matches!(self, ObjectKind::RedisNumber | ObjectKind::RedisLog)
     }
@@ -85,7 +86,7 @@ impl ObjectKind {
     }
 }
 
-/// The name of a bucket. Other checks expect that it ends with the kind.
+/// Returns the bucket name for a kind. Other checks expect the name to end with the kind.
 pub(super) fn bucket_of(kind: BucketKind) -> String {
     match kind {
         // The name determines key placement, on which the pinned seeds depend.
@@ -104,23 +105,26 @@ struct ObservedState {
 /// An object and its history.
 pub(super) struct Object {
     pub(super) purpose: ObjectKind,
-    /// The buckets and the keys.
+    /// The bucket and name of each key.
     pub(super) keys: Vec<(String, String)>,
     pub(super) history: Vec<Op>,
-    /// Whether a forced change has voided its guarantees. It must only become readable again.
+    /// Whether a forced layout change has voided the guarantees. The object then only has to become
+    /// readable again.
     pub(super) is_voided: bool,
-    /// All clients share these, so that their conditions compete. The latest is last.
+    /// The observed states, oldest first. All clients share them, so that their conditional writes
+    /// conflict.
     seen: Vec<ObservedState>,
 }
 
-/// The sum of the numbers in a text with commas.
+/// Returns the sum of a comma-separated list of numbers.
 fn state_in_text(text: &[u8]) -> Option<u64> {
     let parts = str::from_utf8(text).ok()?.split(',');
     let numbers = parts.filter(|part| !part.is_empty());
     numbers.map(|part| part.parse::<u64>().ok()).sum()
 }
 
-/// The state that all parts of an object show. `None` if they differ, or if one is invalid.
+/// Returns the state on which all parts of an object agree, or `None` if they differ or one is
+/// invalid.
 fn common_state(mut states: impl Iterator<Item = Option<u64>>) -> Option<u64> {
     let first = states.next()??;
     states.all(|state| state == Some(first)).then_some(first)
@@ -138,7 +142,7 @@ fn state_in_value(value: &Value) -> Option<u64> {
     }
 }
 
-/// The state that a response shows. `None` if it has siblings, or a value that no client wrote.
+/// Returns the state in a response, or `None` if it has siblings or a value that no client wrote.
 fn state_in_response(response: &KeyResponse) -> Option<u64> {
     match response {
         KeyResponse::Absent => Some(0),
@@ -168,11 +172,11 @@ fn add_to_set(number: u64) -> Operation {
 
 impl Object {
     pub(super) fn new(purpose: ObjectKind, number: usize) -> Self {
-        let keys = purpose.kinds().iter().enumerate().map(|(at, kind)| {
+        let keys = purpose.kinds().iter().enumerate().map(|(index, kind)| {
             let key = if purpose.is_redis() {
-                format!("{{{purpose:?}-{number}}}:{at}")
+                format!("{{{purpose:?}-{number}}}:{index}")
             } else {
-                format!("{purpose:?}-{number}{GROUP_BY}{at}")
+                format!("{purpose:?}-{number}{GROUP_BY}{index}")
             };
             (bucket_of(*kind), key)
         });
@@ -193,14 +197,17 @@ impl Object {
 
     /// Draws a read. With a reservation, it is the first request of a script.
     pub(super) fn draw_read(&self, rng: &mut SharedRng, reservation: Option<u32>) -> Request {
-        let mut at = rng.random_range(0..self.keys.len());
+        let mut index = rng.random_range(0..self.keys.len());
         let mut commands = None;
         if reservation.is_some() {
-            at = 0;
+            index = 0;
         } else if self.purpose.is_redis() && rng.random_bool(0.3) {
-            // The frontend reads several keys by a write whose commands only read.
-            let keys = self.keys.iter();
-            let keys = keys.map(|(bucket, key)| write_to(bucket, key, &[command("GET")]));
+            // The Redis frontend reads several keys with a write request that has only read
+            // commands.
+            let keys = self
+                .keys
+                .iter()
+                .map(|(bucket, key)| change_write(bucket, key, &[command("GET")]));
             return Request::Write(Write {
                 keys: keys.collect(),
                 options: Options::default(),
@@ -215,7 +222,7 @@ impl Object {
             r: rng.random_bool(0.2).then_some(Quorum::Count(1)),
             ..Options::default()
         };
-        let (bucket, key) = &self.keys[at];
+        let (bucket, key) = &self.keys[index];
         Request::Get(Get {
             commands,
             ..Get::new(bucket, key, options)
@@ -242,7 +249,7 @@ impl Object {
             ObjectKind::Register | ObjectKind::Lww | ObjectKind::Lease => {
                 vec![self.put(rng, seen, op)]
             }
-            ObjectKind::RedisLock => vec![self.lock(rng, op)],
+            ObjectKind::RedisLock => vec![self.draw_lock_write(rng, op)],
             ObjectKind::Counter => vec![self.increment(rng, seen, op)],
             ObjectKind::Map => self.add(None, op),
             _ => self.add(seen, op),
@@ -258,39 +265,42 @@ impl Object {
         Request::Write(Write { keys, options })
     }
 
-    /// The number that the next request writes.
+    /// Returns the number that the next request writes.
     fn next_bit(&self) -> u64 {
         bit(self.history.len())
     }
 
-    fn write_first(&self, action: Action) -> KeyWrite {
+    fn write_to_first_key(&self, action: Action) -> KeyWrite {
         let (bucket, key) = &self.keys[0];
         KeyWrite::new(bucket, key, action)
     }
 
-    /// A put or a delete of a whole value, on condition that the key has what was `seen`.
+    /// Draws a put or delete of a whole value. If `seen` is given, the write is conditional on that
+    /// state.
     fn put(&self, rng: &mut SharedRng, seen: Option<&ObservedState>, op: &mut Op) -> KeyWrite {
-        // The comma hides the value from the checks of expiry times, which allow no time for
-        // rounds of Paxos.
+        // The comma makes the expiry checker skip this value, because that checker does not allow
+        // for Paxos latency.
         let value = quorate_protocol::Value::new(format!(",{}", self.next_bit()));
         let creates = seen.is_some_and(|seen| seen.state == 0);
         let (effect, action) = if !creates && rng.random_bool(0.2) {
             (Effect::Delete, Action::Delete)
         } else if self.purpose == ObjectKind::Lease {
-            let lifetime = Some(ExpirySpec::Ms(LEASE_MS));
-            let values = vec![NewValue { value, lifetime }];
+            let values = vec![NewValue {
+                value,
+                lifetime: Some(ExpirySpec::Ms(LEASE_MS)),
+            }];
             (Effect::PutWithTtl, Action::Put(values))
         } else {
             (Effect::Put, Action::put(value))
         };
         op.effect = effect;
-        let mut write = self.write_first(action);
+        let mut write = self.write_to_first_key(action);
         if let Some(seen) = seen {
             op.precondition = Precondition::Is(seen.state);
             if creates {
                 write.condition = Some(Condition::Absent);
             } else {
-                // The context alone is a condition, too (rule L6).
+                // A context alone also acts as a condition (rule L6).
                 write.context = Some(seen.context.clone());
                 write.condition = rng.random_bool(0.5).then_some(Condition::Unchanged);
             }
@@ -298,7 +308,7 @@ impl Object {
         write
     }
 
-    fn lock(&self, rng: &mut SharedRng, op: &mut Op) -> KeyWrite {
+    fn draw_lock_write(&self, rng: &mut SharedRng, op: &mut Op) -> KeyWrite {
         let number = self.next_bit();
         op.effect = Effect::Put;
         let line = match rng.random_range(0..6) {
@@ -313,10 +323,11 @@ impl Object {
             }
         };
         let (bucket, key) = &self.keys[0];
-        write_to(bucket, key, &[command(&line), command("GET")])
+        change_write(bucket, key, &[command(&line), command("GET")])
     }
 
-    /// An increment. Its bound allows no greater total than what was `seen`.
+    /// Draws an increment. If `seen` is given, a bound rejects the increment if the total has grown
+    /// since.
     fn increment(
         &self,
         rng: &mut SharedRng,
@@ -333,14 +344,15 @@ impl Object {
             }
             None => Operation::Increment(by),
         };
-        self.write_first(Action::Change(Change {
+        self.write_to_first_key(Action::Change(Change {
             operations: vec![operation.encode()],
             op_id: rng.random_bool(0.5).then(|| format!("operation {by}")),
             ..Change::default()
         }))
     }
 
-    /// An addition to all keys, on condition that the first one has what was `seen`.
+    /// Builds an addition to all keys. If `seen` is given, it is conditional on the first key being
+    /// unchanged.
     fn add(&self, seen: Option<&ObservedState>, op: &mut Op) -> Vec<KeyWrite> {
         let number = self.next_bit();
         let increment = || Operation::Increment(number as i64);
@@ -350,8 +362,8 @@ impl Object {
                 let fields = [
                     ("all_set", add_to_set(number)),
                     ("sum_counter", increment()),
-                ];
-                let fields = fields.map(|(name, change)| (name.parse().expect("a field"), change));
+                ]
+                .map(|(name, change)| (name.parse().expect("a field"), change));
                 vec![Operation::Update {
                     update: fields.into(),
                     remove: Vec::new(),
@@ -363,9 +375,12 @@ impl Object {
             BucketKind::Redis => vec![command(&format!("INCRBY {number}")), command("GET")],
             _ => vec![increment()],
         };
-        let keys = self.keys.iter().zip(self.purpose.kinds());
-        let keys = keys.map(|((bucket, key), kind)| write_to(bucket, key, &operations(*kind)));
-        let mut keys: Vec<KeyWrite> = keys.collect();
+        let mut keys: Vec<KeyWrite> = self
+            .keys
+            .iter()
+            .zip(self.purpose.kinds())
+            .map(|((bucket, key), kind)| change_write(bucket, key, &operations(*kind)))
+            .collect();
         op.effect = Effect::Add;
         if let Some(seen) = seen {
             op.precondition = Precondition::Is(seen.state);
@@ -378,7 +393,7 @@ impl Object {
     /// Records the response to the first attempt of a request.
     ///
     /// # Errors
-    /// A sentence, if no state of the object can explain the response.
+    /// Returns a description if no state of the object can explain the response.
     pub(super) fn record(
         &mut self,
         id: usize,
@@ -392,8 +407,8 @@ impl Object {
                 op.status = Status::ConditionFailed;
                 return Ok(());
             }
-            (Response::Rejected(Rejection::Malformed(why)), _) => {
-                return Err(format!("{id} is malformed: {why}"));
+            (Response::Rejected(Rejection::Malformed(reason)), _) => {
+                return Err(format!("{id} is malformed: {reason}"));
             }
             (error, _) => {
                 if Outcome::from(&error) == Outcome::Fail {
@@ -404,7 +419,7 @@ impl Object {
             }
         };
         op.status = Status::Succeeded;
-        // The commands of a conditional write have no other reply than OK.
+        // The commands of a conditional write only reply with OK.
         let only_ok = KeyResponse::Replies(Reply::encode(&[Reply::ok()]));
         let has_body =
             |key: &&KeyResponse| !matches!(key, KeyResponse::Written { .. }) && **key != only_ok;
@@ -446,15 +461,18 @@ impl Object {
     /// Reads each key once more, and checks the whole history.
     ///
     /// # Errors
-    /// A sentence about the first violation.
+    /// Returns a description of the first violation.
     pub(super) fn check_at_rest(&mut self, world: &mut World) -> Result<(), String> {
         for (bucket, key) in self.keys.clone() {
             let request = Request::Get(Get::new(bucket, key, Options::default()));
-            let (id, start) = (self.history.len(), world.now);
+            let id = self.history.len();
+            let start = world.now;
             let mut responses =
                 (0..READS_AT_REST_MAX).map(|_| world.submit_and_wait(request.clone()));
-            let response = responses.find(|response| matches!(response, Some(Response::Keys(_))));
-            let response = response.flatten().ok_or("at rest, all reads fail")?;
+            let response = responses
+                .find(|response| matches!(response, Some(Response::Keys(_))))
+                .flatten()
+                .ok_or("at rest, all reads fail")?;
             if self.is_voided {
                 return Ok(());
             }
@@ -471,10 +489,10 @@ impl Object {
         checker::check(&self.history)
     }
 
-    /// The message for a violation, with the history.
-    pub(super) fn violation(&self, why: &str) -> String {
+    /// Formats a violation message that includes the object's history.
+    pub(super) fn violation(&self, reason: &str) -> String {
         let (bucket, key) = &self.keys[0];
         let history = checker::describe(&self.history);
-        format!("key {bucket}/{key}: {why}{history}")
+        format!("key {bucket}/{key}: {reason}{history}")
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that planned changes do not stop linearizable buckets.
+//! Checks that planned changes do not make linearizable buckets unavailable.
 
 use crate::world::World;
 
@@ -8,20 +8,23 @@ const OUTAGE_US_MAX: u64 = 3_000_000;
 /// The failed requests for one object since its last successful one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Outage {
-    /// When the first of them began.
+    /// The start time of the first failed request.
     since: Option<u64>,
     is_reported: bool,
 }
 
 impl Outage {
-    /// Notes the end of a request that began at `start`. `error` describes its failure.
-    pub(crate) fn note(&mut self, world: &mut World, start: u64, error: Option<&str>) {
-        // A disk that hangs counts as a fault, too.
+    /// Records the completion of a request that began at `start`. `error` is set if it failed.
+    pub(crate) fn record(&mut self, world: &mut World, start: u64, error: Option<&str>) {
+        // A hanging disk also counts as a fault.
         let may_hang = world.faults.parked_us_max > OUTAGE_US_MAX;
         let is_calm = start >= world.fault_log.calm_from && !world.healing && !may_hang;
-        let Some(error) = error.filter(|_| is_calm) else {
-            self.since = None;
-            return;
+        let error = match error {
+            Some(error) if is_calm => error,
+            _ => {
+                self.since = None;
+                return;
+            }
         };
         let since = *self.since.get_or_insert(start);
         if world.now > since + OUTAGE_US_MAX && !self.is_reported {

@@ -1,5 +1,5 @@
-//! Watches the messages of Paxos: checks that only chosen entries are merged (rule L8), and applies
-//! the mutants of linearizable buckets.
+//! Observes Paxos messages to check that only chosen entries are merged (rule L8), and applies the
+//! mutants for linearizable buckets.
 
 use std::collections::BTreeSet;
 
@@ -25,12 +25,13 @@ struct UncommittedProposal {
 /// The traffic observed on the network.
 #[derive(Default)]
 pub(super) struct ProposalTracker {
-    /// The nodes that have sent or received each value in an `Accept`. No other node has voted for
+    /// The nodes that have sent or received each value in an `Accept`. Only they can have voted for
     /// it.
     voters: BTreeMap<Dot, BTreeSet<usize>>,
     /// The smallest majority that may have chosen each value. Layout changes alter it.
     majorities: BTreeMap<Dot, usize>,
-    /// The values of the last message. They are checked after the node has handled it.
+    /// The unchosen values in the previous message, which are checked once its recipient has
+    /// handled it.
     unchosen: Vec<UncommittedProposal>,
     /// The keyspaces of all buckets so far.
     sets: BTreeMap<KeyspaceId, Keyspace>,
@@ -38,7 +39,7 @@ pub(super) struct ProposalTracker {
     unrejectable: BTreeSet<(usize, RequestId)>,
 }
 
-fn dots_of(record: &Bytes) -> Vec<Dot> {
+fn live_dots(record: &Bytes) -> Vec<Dot> {
     let record = Record::decode(record).unwrap_or_default();
     record.live().iter().map(|value| value.range.dot).collect()
 }
@@ -53,7 +54,7 @@ impl UncommittedProposal {
             return false;
         };
         let stored = node.inspect().stored(&bucket, &key);
-        stored.is_some_and(|record| dots_of(&record).contains(&self.dot))
+        stored.is_some_and(|record| live_dots(&record).contains(&self.dot))
     }
 }
 
@@ -61,19 +62,20 @@ impl ProposalTracker {
     /// The smallest majority of a vnode in any layout that these two nodes use.
     fn majority(&mut self, world: &World, from: usize, to: usize, vnode: VnodeId) -> usize {
         if !self.sets.contains_key(&vnode.keyspace) {
-            let sets = world.cluster.keyspaces().into_iter();
-            self.sets.extend(sets.map(|set| (set.id(), set)));
+            let keyspaces = world.cluster.keyspaces().into_iter();
+            self.sets
+                .extend(keyspaces.map(|keyspace| (keyspace.id(), keyspace)));
         }
-        let Some(set) = self.sets.get(&vnode.keyspace) else {
+        let Some(keyspace) = self.sets.get(&vnode.keyspace) else {
             return 1;
         };
         let nodes = [from, to].map(|i| world.cluster.hosts[i].node.as_ref());
         let layouts = nodes.iter().flatten().flat_map(|node| node.layouts().all());
-        let replicas = layouts.map(|layout| layout.primaries(vnode.partition, set).len());
+        let replicas = layouts.map(|layout| layout.primaries(vnode.partition, keyspace).len());
         replicas.min().unwrap_or(0) / 2 + 1
     }
 
-    /// Checks a message that is about to be delivered, and the effect of the one before.
+    /// Checks a message that is about to be delivered, and the effects of the previous one.
     pub(super) fn check(&mut self, world: &mut World, from: usize, to: usize, message: &Message) {
         for value in std::mem::take(&mut self.unchosen) {
             if value.is_stored(world) {
@@ -88,14 +90,14 @@ impl ProposalTracker {
         };
         let majority = self.majority(world, from, to, request.vnode);
         let chosen: usize = request.chosen().iter().map(|e| e.changes.len()).sum();
-        for (at, change) in request.changes().enumerate() {
-            for dot in dots_of(&change.record) {
+        for (index, change) in request.changes().enumerate() {
+            for dot in live_dots(&change.record) {
                 let smallest = self.majorities.entry(dot).or_insert(majority);
                 *smallest = majority.min(*smallest);
                 let majority = *smallest;
                 let voters = self.voters.entry(dot).or_default();
                 voters.insert(from);
-                if at < chosen && voters.len() < majority {
+                if index < chosen && voters.len() < majority {
                     world.violations.push(format!(
                         "key {:?}: node {from} calls {dot} chosen at {}; voters: {voters:?}",
                         change.key, world.now

@@ -24,15 +24,17 @@ pub(crate) struct DurabilityChecker<'a> {
 }
 
 impl DurabilityChecker<'_> {
-    /// Checks an acknowledged write at the moment of the response. It must be on the disks of as
-    /// many replicas as its client asked for, on as many machines. Each of these replicas must have
-    /// the written value, or a tombstone for it, and tombstones for the values that the client had
-    /// seen. Clients alone would rarely notice that a copy was counted too early. The copy usually
-    /// reaches the disk a moment later, and the power would have to fail in between.
+    /// Checks that an acknowledged write is durable at the time of its response.
     ///
-    /// Of a batch, each write is checked by itself. A fallback may have handed over some of its
-    /// hints already.
-    pub(super) fn check_copies(
+    /// The write must be on the disks of as many replicas as the client requested, on distinct
+    /// machines. Each of them must have the written value or its tombstone, and tombstones for the
+    /// values that the client had seen. Clients alone would rarely detect a premature
+    /// acknowledgement, because the power would have to fail in the short window before the write
+    /// reaches the disk.
+    ///
+    /// The writes of a batch are checked individually, because a fallback may already have handed
+    /// off some of its hints.
+    pub(super) fn check_durability(
         &self,
         world: &mut World,
         client: &Client,
@@ -53,8 +55,8 @@ impl DurabilityChecker<'_> {
         }
     }
 
-    /// The nodes that have an acknowledged write on disk, as a primary or as a hint. `None` if the
-    /// disks do not show it.
+    /// Returns the nodes that have an acknowledged write on disk, as a primary or as a hint.
+    /// Returns `None` if the disks cannot be used to verify the write.
     fn holders_of(
         &self,
         world: &mut World,
@@ -69,7 +71,7 @@ impl DurabilityChecker<'_> {
                 let open = |generation| {
                     let bucket = BucketId::new(BUCKET, generation).0;
                     let body = secret.open(bucket, op.key.as_bytes(), context).ok()?;
-                    // The encoding begins with the format, and then has the dots.
+                    // The dots follow a one-byte format tag.
                     Reader::new(body.get(1..)?).dots().ok()
                 };
                 // The context belongs to some generation of the bucket.
@@ -91,13 +93,13 @@ impl DurabilityChecker<'_> {
                     }
                 }
             }
-            // The context in this response also covers other values of the key, which may have
-            // fewer copies. So only the removals are checked.
+            // This response's context also covers the key's other values, which may be on fewer
+            // replicas, so only the removals are checked.
             (Kind::Put | Kind::Delete, _) => None,
             _ => return None,
         };
-        // Under `durability = "os"`, a copy need not be on disk. If a record was corrupted or lost,
-        // it differs from what was written.
+        // With `durability = "os"`, a write need not be on disk. A corrupted or lost record differs
+        // from what was written.
         let is_lost = |loss: &DataLossEvent| loss.key.as_ref().is_none_or(|key| *key == op.key);
         // If the clock of a vnode was corrupted, the disk does not show which values were removed.
         if world.faults.os_durability
@@ -114,11 +116,11 @@ impl DurabilityChecker<'_> {
         }
         let key = op.key.clone();
         let mut seen = op.seen.clone().unwrap_or_default();
-        // If the write read first, it must have found these puts. So their values are removed now,
-        // by this write or by an earlier one.
+        // A read-before-write must have found these puts, so this write or an earlier one has
+        // removed their values.
         if op.reads_first() {
             let puts = self.history.iter().filter(|put| {
-                let must_be_found = put.is_met_by(op, op.end, quorum_replicas(world, self.mix));
+                let must_be_found = put.is_visible_to(op, op.end, quorum_replicas(world, self.mix));
                 put.kind == Kind::Put
                     && put.key == op.key
                     && put.acknowledged()
@@ -134,11 +136,11 @@ impl DurabilityChecker<'_> {
         }
         // The dots that must be removed, and whether each value may have expired by now.
         let mut removed: Vec<(Dot, bool)> = Vec::new();
-        for (dot, (at, payload, expires)) in world.sent_values.dots() {
+        for (dot, (value_key, payload, expires)) in world.sent_values.dots() {
             let was_seen = value_ids([payload])
                 .iter()
                 .any(|value| seen.contains(value));
-            if was_seen && at == key.as_bytes() {
+            if was_seen && value_key == key.as_bytes() {
                 removed.push((*dot, expires.is_some_and(|e| may_have_expired(world, e))));
             }
         }
@@ -148,30 +150,35 @@ impl DurabilityChecker<'_> {
         let on_disks: Vec<_> = nodes
             .map(|node| {
                 (world.cluster.hosts[node].epoch > 0)
-                    .then(|| on_disk(world, node, generation, &key))?
+                    .then(|| durable_state(world, node, generation, &key))?
             })
             .collect();
-        // The context also has the counters before each written value that belong to other keys.
-        // The last one is a written value, and so is each one that was sent.
+        // The context also covers preceding counters that belong to other keys. Only each actor's
+        // last dot, and the dots sent for this key, are known to be written values.
         let written = written.map(|written: DotSet| {
             let last = written.iter().filter_map(|(actor, counters)| {
                 let counter = counters.max()?;
                 Some(Dot { actor, counter })
             });
-            let is_written = |dot: &Dot, at: &Bytes| at == key.as_bytes() && written.contains(*dot);
-            let sent = world.sent_values.dots().iter();
-            let sent = sent.filter(|(dot, (at, ..))| is_written(dot, at));
+            let is_written = |dot: &Dot, value_key: &Bytes| {
+                value_key == key.as_bytes() && written.contains(*dot)
+            };
+            let sent = world
+                .sent_values
+                .dots()
+                .iter()
+                .filter(|(dot, (value_key, ..))| is_written(dot, value_key));
             last.chain(sent.map(|(dot, _)| *dot)).collect::<Vec<Dot>>()
         });
         let is_live = |record: &Record, dot: Dot| record.live().iter().any(|s| s.range.dot == dot);
-        // If the clock contains a dot, but its value is not there, the value was removed and its
-        // tombstone was garbage-collected.
+        // A dot that is in the clock but has no value was removed, and its tombstone
+        // garbage-collected.
         let is_removed = |(record, seen): &(Record, DotSet), dot: Dot| {
             record.tombstones().contains(dot) || (seen.contains(dot) && !is_live(record, dot))
         };
-        // A hint on a fallback need not contain a removal that all primaries know of. Replicas that
-        // a later layout has added may not know of a removal whose tombstone was garbage-collected
-        // before. It is enough if they do not have the value.
+        // A hint need not contain a removal that all primaries know. Replicas added by a later
+        // layout may not know a removal whose tombstone was already garbage-collected, so for them
+        // it is enough that the value is absent.
         let partition = world
             .cluster
             .settled_layout
@@ -182,48 +189,56 @@ impl DurabilityChecker<'_> {
         });
         let is_removed_from_all = |dot: Dot| {
             replicas.iter().all(|replica| {
-                let has_not = |on: &(Record, DotSet)| {
-                    !first_replicas.contains(replica) && !is_live(&on.0, dot)
+                let is_absent = |disk: &(Record, DotSet)| {
+                    !first_replicas.contains(replica) && !is_live(&disk.0, dot)
                 };
                 on_disks[*replica]
                     .as_ref()
-                    .is_some_and(|on| is_removed(on, dot) || has_not(on))
+                    .is_some_and(|disk| is_removed(disk, dot) || is_absent(disk))
             })
         };
-        let holds = |on: &(Record, DotSet)| {
-            let is_removed = |dot: Dot| is_removed(on, dot) || is_removed_from_all(dot);
-            // If a value has expired, the write need not have removed it, because no node shows it
-            // any more.
+        let holds_write = |disk: &(Record, DotSet)| {
+            let is_removed = |dot: Dot| is_removed(disk, dot) || is_removed_from_all(dot);
+            // The write need not remove an expired value, because no node returns it any more.
             let is_gone = |(dot, expired): &(Dot, bool)| *expired || is_removed(*dot);
-            let has = |dot: &Dot| is_live(&on.0, *dot) || is_removed(*dot);
-            written.iter().flatten().all(has) && removed.iter().all(is_gone)
+            written
+                .iter()
+                .flatten()
+                .all(|dot| is_live(&disk.0, *dot) || is_removed(*dot))
+                && removed.iter().all(is_gone)
         };
-        let has = |node: &usize| on_disks[*node].as_ref().is_some_and(holds);
-        Some((0..world.cluster.hosts.len()).filter(has).collect())
+        Some(
+            (0..world.cluster.hosts.len())
+                .filter(|node| on_disks[*node].as_ref().is_some_and(holds_write))
+                .collect(),
+        )
     }
 
-    /// Checks that so many nodes have an acknowledged write on disk as its client asked for. Hints
-    /// on fallbacks also count as copies.
+    /// Checks that `holders` satisfy the write's `w` and `pw` quorums. Hints on fallbacks count
+    /// towards `w`.
     fn check_holders(&self, world: &mut World, op: &Operation, holders: &[usize]) {
-        let (key, id) = (&op.key, op.id);
-        let (w, pw) = (
-            self.replicas_for(world, op.quorum.0),
-            self.replicas_for(world, op.strict.0),
-        );
+        let key = &op.key;
+        let id = op.id;
+        let w = self.quorum_size(world, op.quorum.0);
+        let pw = self.quorum_size(world, op.strict.0);
         let replicas = world.cluster.replicas_of(key);
         let first = world.cluster.layouts().into_iter().next();
-        let members = first.iter().flat_map(|first| first.nodes());
-        let members: BTreeSet<NodeId> = members.map(|node| node.id).collect();
+        let members: BTreeSet<NodeId> = first
+            .iter()
+            .flat_map(|first| first.nodes())
+            .map(|node| node.id)
+            .collect();
         let primaries = holders
             .iter()
             .filter(|node| replicas.contains(node))
             .count();
-        // Copies on the same machine count as one, because one failure could destroy them. But no
-        // layout names the machine of a node that is about to join. Such a node stores a hint if it
-        // reaches no primary.
-        let is_member = |node: &&usize| members.contains(&NodeId(**node as u64));
-        let (members, others): (Vec<_>, Vec<_>) = holders.iter().partition(is_member);
-        let copies = world.cluster.machines_of(members) + others.len();
+        // Copies on the same machine count once, because one failure could destroy them all. A node
+        // that is about to join has no machine in any layout yet, and counts separately. Such a
+        // node stores a hint if it reaches no primary.
+        let (members, others): (Vec<_>, Vec<_>) = holders
+            .iter()
+            .partition(|node| members.contains(&NodeId(**node as u64)));
+        let copies = world.cluster.count_machines(members) + others.len();
         if copies < w || primaries < pw {
             world.violations.push(format!(
                 "key {key}: operation {id} (w={w}, of them {pw} primaries) was acknowledged with \
@@ -233,11 +248,13 @@ impl DurabilityChecker<'_> {
     }
 
     /// The quorum size of a register client, in the live layout with the fewest replicas.
-    fn replicas_for(&self, world: &World, count: usize) -> usize {
+    fn quorum_size(&self, world: &World, count: usize) -> usize {
         let replicas = || {
-            let layouts = world.cluster.layouts().into_iter();
-            let counts =
-                layouts.map(|layout| world.cluster.replicas_in(&layout, Partition(0)).len());
+            let counts = world
+                .cluster
+                .layouts()
+                .into_iter()
+                .map(|layout| world.cluster.replicas_in(&layout, Partition(0)).len());
             counts.min().expect("there is a layout")
         };
         match self.mix.quorum(count) {
@@ -250,28 +267,25 @@ impl DurabilityChecker<'_> {
 
 /// The latest generation of the bucket that any node knows of.
 fn latest_generation(world: &World) -> u32 {
-    let nodes = world
-        .cluster
-        .hosts
-        .iter()
-        .filter_map(|host| host.node.as_ref());
-    let entries = nodes.flat_map(|node| node.inspect().buckets());
-    let entries = entries.filter(|entry| entry.name == BUCKET);
+    let nodes = world.cluster.running();
+    let entries = nodes
+        .flat_map(|node| node.inspect().buckets())
+        .filter(|entry| entry.name == BUCKET);
     entries.map(|entry| entry.generation).max().unwrap_or(0)
 }
 
-/// The state of a key on a node that would survive a power loss now: its record, including hints,
-/// and the dots in its vnode's clock.
-fn on_disk(world: &World, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
+/// Returns the state of a key that would survive a power loss on node `i`: its record, including
+/// hints, and the dots in its vnode's clock.
+fn durable_state(world: &World, i: usize, generation: u32, key: &str) -> Option<(Record, DotSet)> {
     let node = world.cluster.peek(i, &world.cluster.hosts[i].disk);
     let mut all = Record::new();
     let stored = node.inspect().stored_in(BUCKET, generation, key);
-    for bytes in stored
-        .into_iter()
-        .chain(node.inspect().hinted_in(BUCKET, generation, key))
-    {
+    for bytes in stored.into_iter().chain(
+        node.inspect()
+            .hinted_record_in_generation(BUCKET, generation, key),
+    ) {
         all.merge(&Record::decode(&bytes).ok()?);
     }
-    let seen = node.inspect().seen_of(BUCKET, generation, key).ok()?;
+    let seen = node.inspect().seen_dots(BUCKET, generation, key).ok()?;
     Some((all, seen))
 }

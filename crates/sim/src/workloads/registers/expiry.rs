@@ -1,17 +1,17 @@
 //! Checks the expiry times of registers.
 //!
-//! Clocks differ by no more than the allowed skew, except for clocks that jump by an hour or a
-//! year. After any clock has jumped, the expiry times of values are not checked while faults
-//! happen. But all other checks are made, and after convergence expired values must be gone.
+//! Clocks stay within the allowed skew, except for those that jump by an hour or a year. Once any
+//! clock has jumped, expiry times are not checked until the faults end. All other checks still
+//! apply, and expired values must be gone after convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{KeyContent, KeyResponse, Message, Request, RequestId, Response};
 
 use crate::clients::SKEW_US;
-use crate::formats::plain;
+use crate::formats::unwrap_response;
 use crate::history::{Kind, Operation, Outcome};
-use crate::workloads::{age_ms, is_long_over};
+use crate::workloads::{age_ms, has_definitely_expired};
 use crate::world::World;
 use crate::world::actors::{Checker, Observation};
 use crate::world::host::EPOCH_MS;
@@ -19,9 +19,9 @@ use crate::world::rpc::{NodeResponse, OWN_CALLERS};
 
 #[derive(Default)]
 pub(crate) struct ExpiryChecker {
-    /// The expiry times with which each value was shown.
+    /// The expiry times returned with each value.
     expiries: BTreeMap<u64, BTreeSet<Option<u64>>>,
-    /// When writes were forwarded, by the nodes that did so and the numbers of their requests.
+    /// The time at which each write was forwarded, by forwarding node and request id.
     forwarded_writes: BTreeMap<(usize, RequestId), u64>,
 }
 
@@ -47,17 +47,17 @@ impl Checker for ExpiryChecker {
 }
 
 impl ExpiryChecker {
-    /// Checks the expiry times in a response to a client. If the request was forwarded, another
-    /// node made the response, and the response may have taken long to arrive.
+    /// Checks the expiry times in a client response. A forwarded request is served by another node,
+    /// so its response may have been delayed.
     pub(super) fn check_client_expiries(&mut self, world: &mut World, responded: &NodeResponse) {
         let late_ms = world.faults.late_ms() + age_ms(world, responded.written_at);
         self.check_expiries(world, responded.node, &responded.response, late_ms);
     }
 
-    /// Checks that no response shows a value that has expired according to every clock. `late_ms`
+    /// Checks that no response returns a value that has expired according to every clock. `late_ms`
     /// is the maximum age of the response.
     fn check_expiries(&mut self, world: &mut World, i: usize, response: &Response, late_ms: u64) {
-        let inner = plain(response);
+        let inner = unwrap_response(response);
         let Response::Keys(keys) = inner.as_ref().unwrap_or(response) else {
             return;
         };
@@ -73,7 +73,7 @@ impl ExpiryChecker {
             };
             let expiries = self.expiries.entry(value).or_default();
             expiries.insert(shown.expires_ms);
-            if is_long_over(world, shown.expires_ms, late_ms) {
+            if has_definitely_expired(world, shown.expires_ms, late_ms) {
                 world.violations.push(format!(
                     "node {i} showed value {value} at {now_ms}, but it expired at {:?}",
                     shown.expires_ms
@@ -82,12 +82,15 @@ impl ExpiryChecker {
         }
     }
 
-    /// Checks that each expiry time matches the TTL that the client asked for, within the allowed
-    /// clock skew. Then finds out when each value may be gone. Keys whose expiry times clients have
-    /// changed are left out of the check.
-    pub(super) fn check_lifetimes(&self, world: &mut World, history: &mut [Operation], n: usize) {
-        let changes = history.iter().filter(|op| op.expire.is_some());
-        let changes: Vec<Operation> = changes.cloned().collect();
+    /// Checks that each expiry time matches the requested TTL within the allowed clock skew,
+    /// skipping keys whose expiry times clients have changed. Then computes when each value may
+    /// disappear.
+    pub(super) fn check_ttls(&self, world: &mut World, history: &mut [Operation], n: usize) {
+        let changes: Vec<Operation> = history
+            .iter()
+            .filter(|op| op.expire.is_some())
+            .cloned()
+            .collect();
         for op in history.iter() {
             if changes.iter().any(|change| change.key == op.key) {
                 continue;
@@ -123,37 +126,49 @@ impl ExpiryChecker {
             }
         }
         // If a disk has lost data, it may have lost the last expiry time.
-        let is_kept = world.keeps_all_data();
-        let puts = history.iter().filter(|op| op.kind == Kind::Put);
-        let puts: Vec<Operation> = puts.filter(|_| !changes.is_empty()).cloned().collect();
+        let no_data_loss = world.has_kept_all_data();
+        let puts: Vec<Operation> = if changes.is_empty() {
+            Vec::new()
+        } else {
+            history
+                .iter()
+                .filter(|op| op.kind == Kind::Put)
+                .cloned()
+                .collect()
+        };
         for put in history.iter_mut().filter(|op| op.kind == Kind::Put) {
-            let mut ends = ends_after(put, &changes, is_kept);
+            let mut ends = expiry_window(put, &changes, no_data_loss);
             let unaware = puts.iter().filter(|other| {
-                let extensions = changes.iter().filter(|change| change.key == other.key);
-                let mut extensions = extensions.filter(|change| change.outcome == Outcome::Ok);
+                let mut extensions = changes
+                    .iter()
+                    .filter(|change| change.key == other.key)
+                    .filter(|change| change.outcome == Outcome::Ok);
                 !world.scope.is_calm
-                    && extensions
-                        .any(|one| world.scope.reads_may_fail || other.strict.1 + one.strict.0 <= n)
+                    && extensions.any(|extension| {
+                        world.scope.reads_may_fail || other.strict.1 + extension.strict.0 <= n
+                    })
             });
             if let Some(at) = first_put_after_expiry(put, unaware) {
                 let (absent, hidden) = ends.unwrap_or((u64::MAX, u64::MAX));
                 ends = Some((absent.min(at), hidden));
             }
-            // A wrong clock may have ended the value before it was extended.
+            // A wrong clock may have expired the value before it was extended.
             let jumped = !world.fault_log.clocks_jumped.is_empty() && ends.or(put.ends).is_some();
             put.ends = if jumped { Some((0, u64::MAX)) } else { ends };
         }
     }
 }
 
-/// When the value of a put may be gone and when it must be hidden, as in [`Operation::ends`], if
-/// clients have made these changes of expiry times. `is_kept` says whether no disk lost data.
-fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(u64, u64)> {
+/// Returns when a put's value may first be absent and when it must be hidden, as in
+/// [`Operation::ends`], given these expiry changes. `no_data_loss` is true if no disk lost data.
+fn expiry_window(put: &Operation, changes: &[Operation], no_data_loss: bool) -> Option<(u64, u64)> {
     let (mut absent, mut hidden) = put.ends.unwrap_or((u64::MAX, u64::MAX));
     let is_later = |change: &Operation| change.outcome != Outcome::Ok || change.end > put.start;
-    let changes = changes.iter().filter(|c| c.key == put.key && is_later(c));
-    let changes = changes.filter_map(|change| Some((change, change.expire?)));
-    // A shortening counts before all extensions at the same time.
+    let changes = changes
+        .iter()
+        .filter(|c| c.key == put.key && is_later(c))
+        .filter_map(|change| Some((change, change.expire?)));
+    // A shortening takes precedence over concurrent extensions.
     let mut expiries = changes.clone();
     let is_shortened = expiries.any(|(_, expire)| !expire.extend_only && expire.ttl_us.is_some());
     for (change, expire) in changes {
@@ -165,17 +180,17 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
         let showed = matches!(&change.kind, Kind::Get(values) if values.contains(&put.id));
         if is_shortened && !expire.extend_only {
             absent = absent.min(earliest);
-        } else if !is_shortened && is_done && showed && is_kept && change.end < absent {
-            // The value was extended for certain, before it had expired according to any clock.
+        } else if !is_shortened && is_done && showed && no_data_loss && change.end < absent {
+            // The value was definitely extended before any clock considered it expired.
             absent = absent.max(earliest);
         }
     }
     (absent < u64::MAX || hidden < u64::MAX).then_some((absent, hidden))
 }
 
-/// When one of the `unaware` puts may first have removed the value of `put` as expired. Their reads
-/// may have missed an extension, because they failed or their quorums were too small. The page of
-/// guarantees lists this exception.
+/// Returns the earliest time at which one of the `unaware` puts may have removed the value of `put`
+/// as expired. Their reads may have missed an extension, because they failed or used too small a
+/// quorum. The guarantees page documents this exception.
 fn first_put_after_expiry<'a>(
     put: &Operation,
     unaware: impl Iterator<Item = &'a Operation>,

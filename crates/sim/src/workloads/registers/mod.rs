@@ -1,5 +1,5 @@
-//! The clients of registers, which almost every seed has: which node each client asks, and how it
-//! handles the responses. The [`oracle`](crate::oracle) checks their history.
+//! The register workload, which runs in almost every seed. This module routes the clients' requests
+//! and handles the responses. The [`oracle`](crate::oracle) checks the resulting history.
 
 mod durability;
 mod envelopes;
@@ -17,7 +17,7 @@ use quorate_protocol::{
 use rand::Rng;
 
 use self::durability::DurabilityChecker;
-use self::envelopes::{open_explanation, open_session};
+use self::envelopes::{unwrap_explanation, unwrap_session};
 use self::expiry::ExpiryChecker;
 use self::waivers::waive_guarantees;
 use crate::clients::{BUCKET, Client, NOMINAL_N, OperationMix, ReplicaCounts};
@@ -30,13 +30,13 @@ use crate::world::actors::{ActorRequirement, Checker, Observation, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::NodeResponse;
 
-/// An impatient client waits for this fraction of its request's timeout.
+/// An impatient client waits for the request timeout divided by this number.
 const IMPATIENCE: u64 = 20;
 
 /// The workload on [`BUCKET`].
 pub(crate) struct RegisterWorkload {
     mix: OperationMix,
-    /// The number of operations that clients have begun. The next operation gets this number.
+    /// The number of operations started, which is also the id of the next one.
     begun: u32,
     clients: Vec<Client>,
     /// The finished operations.
@@ -60,23 +60,25 @@ impl RegisterWorkload {
         }
     }
 
-    /// The client and the operation that have this caller id.
-    fn operation_of(&self, caller: u64) -> (usize, u64) {
+    /// Returns the client and operation id encoded in a caller id.
+    fn decode_caller(&self, caller: u64) -> (usize, u64) {
         let clients = self.mix.clients as u64;
         ((caller % clients) as usize, caller / clients)
     }
 
-    fn pause(&self, world: &mut World, client: usize, at_least_us: u64) {
+    fn schedule_next(&self, world: &mut World, client: usize, at_least_us: u64) {
         let pause = at_least_us + self.mix.pause_us(&mut world.rng);
         world.schedule(pause, Event::Begin(self.callers(), client));
     }
 
-    /// A put has replaced values that its client did not name. If the put has no context, these
-    /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
-    /// them lost.
+    /// Handles a put that replaced values which its client did not name. For a put without a
+    /// context, they are treated as if they were in its context. Otherwise the event is ignored, so
+    /// that the oracle reports them as lost.
     fn on_overwrite(&mut self, overwrite: &Overwrite) {
-        let new = overwrite.by.iter();
-        let new = new.map(|value| (value.range.dot, value.payload.clone()));
+        let new = overwrite
+            .by
+            .iter()
+            .map(|value| (value.range.dot, value.payload.clone()));
         self.payloads.extend(new);
         if overwrite.replaced.is_empty() {
             return;
@@ -84,9 +86,11 @@ impl RegisterWorkload {
         let by = value_ids(overwrite.by.iter().map(|value| &value.payload));
         let replaced = overwrite.replaced.iter();
         let replaced = value_ids(replaced.filter_map(|dot| self.payloads.get(dot)));
-        let clients = self.clients.iter_mut();
-        let under_way = clients.flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
-        for op in under_way.chain(&mut self.history) {
+        let in_flight = self
+            .clients
+            .iter_mut()
+            .flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
+        for op in in_flight.chain(&mut self.history) {
             // A session may have seen only an earlier generation of the bucket.
             if by.contains(&op.id) && (op.seen.is_none() || op.session.is_some()) {
                 op.seen.get_or_insert_default().extend(&replaced);
@@ -101,15 +105,15 @@ impl RegisterWorkload {
         }
         self.history.sort_by_key(|op| op.id);
         let n = quorum_replicas(world, &self.mix);
-        self.expiries.check_lifetimes(world, &mut self.history, n);
+        self.expiries.check_ttls(world, &mut self.history, n);
         waive_guarantees(world, &mut self.history);
     }
 }
 
-/// The region in which the local quorums of a request to this node count. `None` for a change of
-/// the bucket, which needs a majority in each region.
+/// Returns the region in which a request to `node` counts its local quorums. Returns `None` for a
+/// bucket change, which needs a majority in every region.
 fn region_of_quorums(request: &Request, node: usize, regions: usize) -> Option<usize> {
-    // Preference lists begin with the first region, so it has the owners of all keys.
+    // Preference lists start with the first region, so it hosts the write owners of all keys.
     const OWNERS_REGION: usize = 0;
     let needs_owner = |key: &KeyWrite| !matches!(key.condition, None | Some(Condition::Present));
     match request {
@@ -125,7 +129,9 @@ impl Workload for RegisterWorkload {
     }
 
     fn start(&mut self, world: &mut World) {
-        (0..self.mix.clients).for_each(|client| self.pause(world, client, 400_000));
+        for client in 0..self.mix.clients {
+            self.schedule_next(world, client, 400_000);
+        }
     }
 
     fn begin(&mut self, world: &mut World, client: usize) {
@@ -139,11 +145,11 @@ impl Workload for RegisterWorkload {
         if let Some(spared) = world.fault_log.spared_by_region_pause(world.now) {
             node = spared;
         }
-        // In a healthy region, no fallback takes part.
+        // A healthy region uses no fallbacks.
         let fallbacks = if self.mix.is_local {
             0
         } else if self.mix.has_named_quorums {
-            // A set may have so few replicas that fallbacks can replace all of them.
+            // A keyspace may have so few replicas that fallbacks can replace all of them.
             quorum_replicas(world, &self.mix)
         } else {
             world.cluster.hosts.len() - world.cluster.n
@@ -163,7 +169,7 @@ impl Workload for RegisterWorkload {
         }
         // A restore can write several values. Each of them takes an operation number.
         self.begun += 1 + client.extra_values as u32;
-        // Every eighth operation has a client that leaves early. Its node then ends the request.
+        // In every eighth operation the client disconnects early, and its node cancels the request.
         let client_timeout_us = match id % 8 {
             0 => u64::from(header.timeout_ms) * 1_000 / IMPATIENCE,
             _ => client_timeout_us(header.timeout_ms),
@@ -173,11 +179,11 @@ impl Workload for RegisterWorkload {
 
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
         self.expiries.check_client_expiries(world, &responded);
-        let (client, id) = self.operation_of(responded.caller);
+        let (client, id) = self.decode_caller(responded.caller);
         let client = &self.clients[client];
-        let response = open_explanation(world, client, id, responded.response);
+        let response = unwrap_explanation(world, client, id, responded.response);
         let Some((response, session_data)) =
-            response.and_then(|a| open_session(world, client, id, a))
+            response.and_then(|a| unwrap_session(world, client, id, a))
         else {
             return;
         };
@@ -186,7 +192,7 @@ impl Workload for RegisterWorkload {
             history: &self.history,
             has_drops: self.history().any(|op| op.kind == Kind::Drop),
         };
-        durability.check_copies(world, client, id, &response);
+        durability.check_durability(world, client, id, &response);
         let mut response = mutate_response(world, client, response);
         if let Some(session_data) = session_data {
             response = Response::InSession(SessionResponse::new(&response, session_data));
@@ -194,25 +200,23 @@ impl Workload for RegisterWorkload {
         world.return_response(responded.caller, response);
     }
 
-    /// If the response is a page of a listing, the client asks for the next page.
+    /// Completes the operation, or requests the next page if the response is part of a listing.
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
-        let (client, id) = self.operation_of(caller);
+        let (client, id) = self.decode_caller(caller);
         let busy = self.clients[client].busy.as_ref();
         let Some(coordinator) = busy.filter(|op| op.id == id).map(|op| op.node) else {
-            return; // The client has its response already.
+            return; // The operation has already completed.
         };
-        world.note(b"told", client, id);
-        if let Some(epoch) = world
-            .cluster
-            .running_epoch(coordinator)
-            .filter(|_| response.is_none())
+        world.record_trace_event(b"told", client, id);
+        if response.is_none()
+            && let Some(epoch) = world.cluster.running_epoch(coordinator)
         {
             world.schedule(0, Event::Leave(coordinator, epoch, Caller(caller)));
         }
-        if let Some(request) = self.clients[client].turn_page(response.as_ref()) {
+        if let Some(request) = self.clients[client].next_page_request(response.as_ref()) {
             let nodes = world.client_nodes();
             let mut node = nodes[world.rng.random_range(0..nodes.len())];
-            if self.mix.is_local && world.cluster.is_far(coordinator, node) {
+            if self.mix.is_local && world.cluster.is_cross_region(coordinator, node) {
                 node = coordinator;
             }
             if world.cluster.running_epoch(node).is_none() {
@@ -224,7 +228,7 @@ impl Workload for RegisterWorkload {
         }
         let ops = self.clients[client].end(world.now, response);
         self.history.extend(ops);
-        self.pause(world, client, 0);
+        self.schedule_next(world, client, 0);
     }
 
     fn observe(&mut self, world: &mut World, observation: Observation<'_>) {
@@ -244,17 +248,23 @@ impl Workload for RegisterWorkload {
     }
 
     fn history(&self) -> Box<dyn Iterator<Item = &Operation> + '_> {
-        let in_flight = self.clients.iter().filter_map(|one| one.busy.as_ref());
+        let in_flight = self
+            .clients
+            .iter()
+            .filter_map(|client| client.busy.as_ref());
         Box::new(in_flight.chain(&self.history))
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let keys = self.mix.keys.iter();
-        keys.map(|key| (BUCKET.to_owned(), key.clone())).collect()
+        self.mix
+            .keys
+            .iter()
+            .map(|key| (BUCKET.to_owned(), key.clone()))
+            .collect()
     }
 }
 
-/// Applies the defects that affect client responses.
+/// Applies the mutants that affect client responses.
 fn mutate_response(world: &World, client: &Client, response: Response) -> Response {
     let putting = client.busy.as_ref().is_some_and(|op| op.kind == Kind::Put);
     match (world.profile.mutant, response) {

@@ -9,9 +9,10 @@ use crate::world::World;
 /// Marks the operations that may be lost, missed by reads, or partially visible.
 pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
     if !world.scope.is_calm {
-        // A replica that missed a batch gets its keys one by one.
-        let gets = history.iter_mut().filter(|op| !op.kind.is_write());
-        gets.for_each(|get| get.together = None);
+        // A replica that missed a batch receives its keys individually.
+        for get in history.iter_mut().filter(|op| !op.kind.is_write()) {
+            get.together = None;
+        }
     }
     if world.scope.may_declare_dead && !world.fault_log.losses.is_empty() {
         // A node that was declared dead or lost its data may be the only primary that stored a
@@ -25,11 +26,8 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
     }
     let silent = world.scope.kinds.contains(&FaultKind::RecordLoss);
     excuse(history, &world.fault_log.losses, silent);
-    if let Some(last) = world
-        .fault_log
-        .losses
-        .last()
-        .filter(|_| world.profile.lifecycle)
+    if world.profile.lifecycle
+        && let Some(last) = world.fault_log.losses.last()
     {
         // Several disks may be lost in turn, before a hint has reached enough primaries.
         for op in history.iter_mut().filter(|op| op.kind.is_write()) {
@@ -40,11 +38,11 @@ pub(crate) fn waive_guarantees(world: &World, history: &mut [Operation]) {
     if world.profile.focus == Some(TargetScenario::Zombies)
         && !world.fault_log.unaware_dead.is_empty()
     {
-        // The zombie has heard only of later layouts, which no longer name it as dead.
+        // The zombie knows only later layouts, which no longer list it as dead.
         heard_dead_at = world.now;
     }
-    // Until a node hears that it was declared dead, it accepts writes. Later it deletes them.
-    // If no other node has such a write, the write is lost.
+    // A node accepts writes until it learns that it was declared dead, and then deletes them. Such
+    // a write is lost unless another node has it.
     for op in history.iter_mut().filter(|op| op.kind.is_write()) {
         let has_one_copy = !op.acknowledged() || op.quorum.0 < 2;
         op.fragile |= has_one_copy && op.start <= heard_dead_at;

@@ -1,4 +1,4 @@
-//! The state that the client of a watch has received.
+//! The state that a watch client builds from its events.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,23 @@ use crate::types::KINDS;
 use crate::workloads::{crdt, may_have_expired};
 use crate::world::cluster::SECRET;
 
-/// The keys that have a value, each with its [`comparable`] content.
+/// The keys that have a value, each with its [`normalize_content`] content.
 pub(super) type Values = BTreeMap<String, KeyContent>;
 
-/// A content without the parts that may differ between two reads of the same state.
-pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
+/// Strips the parts of `content` that may differ between two reads of the same state.
+pub(super) fn normalize_content(mut content: KeyContent) -> KeyContent {
     match &mut content {
         KeyContent::Values { context, .. } => context.clear(),
         KeyContent::Crdt(crdt) => {
             crdt.context.clear();
-            (crdt.read_ms, crdt.partial_expiry_ms) = (None, None);
+            crdt.read_ms = None;
+            crdt.partial_expiry_ms = None;
         }
     }
     content
 }
 
-/// The writes that a content shows.
+/// The writes reflected in a key's content.
 #[derive(Default)]
 struct ObservedWrites {
     /// The dots in the context. Their ranges also cover counters of other keys.
@@ -38,12 +39,14 @@ struct ObservedWrites {
 impl ObservedWrites {
     fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> ObservedWrites {
         let secret = ContextKey::new(&SECRET);
-        let open = |generation| {
-            let bucket = BucketId::new(bucket, generation).0;
-            secret.open(bucket, key.as_bytes(), content.context()).ok()
-        };
-        let body = world.cluster.possible_generations(bucket).find_map(open);
-        // The encoding begins with the format, and then has the dots.
+        let body = world
+            .cluster
+            .possible_generations(bucket)
+            .find_map(|generation| {
+                let bucket = BucketId::new(bucket, generation).0;
+                secret.open(bucket, key.as_bytes(), content.context()).ok()
+            });
+        // The dots follow a one-byte format tag.
         let dots = body.and_then(|body| quorate_causal::Reader::new(body.get(1..)?).dots().ok());
         ObservedWrites {
             ranges: dots.expect("the context of a read opens"),
@@ -59,15 +62,16 @@ impl ObservedWrites {
     /// The last dot of each range, which is a write to this key.
     fn dots(&self) -> impl Iterator<Item = Dot> {
         self.ranges.iter().flat_map(|(actor, counters)| {
-            let ranges = counters.iter();
-            ranges.map(move |(_, counter)| Dot { actor, counter })
+            counters
+                .iter()
+                .map(move |(_, counter)| Dot { actor, counter })
         })
     }
 }
 
-/// Whether it is certain that no client has shortened an expiry time of this key. Otherwise a value
-/// may expire earlier than the watch knows, and return at a node whose clock is behind.
-fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
+/// Whether it is certain that no client has shortened this key's expiry time. Otherwise a value may
+/// expire earlier than the watch expects, and reappear on a node whose clock is behind.
+fn is_expiry_never_shortened(world: &World, bucket: &str, key: &str) -> bool {
     let mut operations = world.actors.history();
     match bucket {
         BUCKET => {
@@ -83,7 +87,7 @@ struct KeyState {
     /// The time of the latest event.
     at: u64,
     shown: ObservedWrites,
-    /// The writes that an event has shown, and a later one has not.
+    /// The writes that appeared in one event and were missing from a later one.
     removed: DotSet,
 }
 
@@ -94,8 +98,9 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Takes the event of a key. Returns a write in it that the client has seen removed.
-    pub(super) fn take(
+    /// Applies a key's event. Returns a write in it that the client had already seen removed, if
+    /// any.
+    pub(super) fn apply_event(
         &mut self,
         world: &World,
         bucket: &str,
@@ -107,34 +112,37 @@ impl Client {
         if let Some(content) = content {
             shown = ObservedWrites::of(world, bucket, key, content);
             self.values
-                .insert(key.to_owned(), comparable(content.clone()));
+                .insert(key.to_owned(), normalize_content(content.clone()));
         }
         let state = self.keys.entry(key.to_owned()).or_default();
-        let back = shown.dots().find(|dot| state.removed.contains(*dot));
+        let resurrected = shown.dots().find(|dot| state.removed.contains(*dot));
         let before = std::mem::replace(&mut state.shown, shown);
         // A node whose clock is behind may show an expired value again.
         let may_have_expired = before
             .expires_ms
             .is_some_and(|ms| may_have_expired(world, ms));
-        if !may_have_expired && has_no_shortening(world, bucket, key) {
+        if !may_have_expired && is_expiry_never_shortened(world, bucket, key) {
             let removed = before
                 .dots()
                 .filter(|dot| !state.shown.ranges.contains(*dot));
             state.removed.join(&removed.collect());
         }
         state.at = world.now;
-        back
+        resurrected
     }
 
-    /// Whether the client has got an event about this key since this time.
+    /// Whether the client has received an event for `key` at or after `since`.
     pub(super) fn has_event_since(&self, key: &str, since: u64) -> bool {
         self.keys.get(key).is_some_and(|state| state.at >= since)
     }
 
-    /// The keys of which the client has other values.
+    /// Returns the keys whose values at the client differ from `found`.
     pub(super) fn differences(&self, found: &Values) -> BTreeSet<String> {
-        let keys = self.values.keys().chain(found.keys());
-        let keys = keys.filter(|key| self.values.get(*key) != found.get(*key));
+        let keys = self
+            .values
+            .keys()
+            .chain(found.keys())
+            .filter(|key| self.values.get(*key) != found.get(*key));
         keys.cloned().collect()
     }
 }

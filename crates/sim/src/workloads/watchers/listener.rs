@@ -19,8 +19,7 @@ use crate::workloads::crdt::may_hold_crdt;
 
 /// How long the listener waits for a response, in microseconds.
 const CLIENT_TIMEOUT_US: u64 = 4_000_000;
-/// The pauses after a long poll that has failed, and after one that has brought changes, in
-/// microseconds.
+/// The delay after a failed long poll, and after one that returned changes, in microseconds.
 const RETRY_US: u64 = 100_000;
 const CHANGES_PAUSE_US: u64 = 8_000;
 
@@ -30,7 +29,7 @@ enum RequestKind {
     Probe,
 }
 
-/// A request that has no response yet.
+/// An in-flight request.
 struct PendingRequest {
     purpose: RequestKind,
     node: usize,
@@ -45,7 +44,7 @@ struct Source {
     position: Option<NotifyCursor>,
     /// The layout and the generations in the last response. `None` after a failure.
     view: Option<(u64, u64)>,
-    /// When to send the next poll. `u64::MAX` while one is under way.
+    /// When to send the next poll. `u64::MAX` while one is in flight.
     poll_at: u64,
 }
 
@@ -53,9 +52,10 @@ pub(super) struct Listener {
     rng: ChaCha12Rng,
     number: usize,
     bucket: String,
-    /// The listener has the region, the links and the clock of this node. It outlives its crashes.
+    /// The node whose region, network links and clock the listener shares. The listener survives
+    /// that node's crashes.
     beside: usize,
-    /// Whether the listener is so near to the nodes that its requests overtake their messages.
+    /// Whether the listener's latency is so low that its requests overtake messages between nodes.
     is_near: bool,
     /// Whether the listener polls notifications at all.
     pub(super) listens: bool,
@@ -63,13 +63,13 @@ pub(super) struct Listener {
     has_echoes: bool,
     watcher: Watcher,
     cursor: Cursor,
-    /// For each key that had an event, whether the watcher has kept its session since.
+    /// For each key with an event, whether the watcher has kept the key's session ever since.
     kept_sessions: BTreeMap<String, bool>,
     /// The nodes that the listener reads from and polls.
     sources: BTreeMap<usize, Source>,
     pending: BTreeMap<u64, PendingRequest>,
     next_caller: u64,
-    /// The latest wake-up that was planned.
+    /// The most recently scheduled wake-up time.
     wake_at: u64,
 }
 
@@ -101,7 +101,7 @@ impl Listener {
         }
     }
 
-    /// The client of a key connects again. Only its session survives.
+    /// Simulates a reconnect of a single-key client, which keeps only its session.
     pub(super) fn reconnect(&mut self, world: &mut World, target: &Target) {
         let now = world.elapsed();
         let new = Watcher::new(self.bucket.clone(), target.clone());
@@ -116,8 +116,8 @@ impl Listener {
         world.count("watch: reconnect");
     }
 
-    /// The next event for the client. If a notification follows at once, the next read may overtake
-    /// the write that the last one has found.
+    /// Returns the client's next event. With `has_echoes`, a notification follows immediately, so
+    /// the next read may overtake the write that the previous read found.
     pub(super) fn next_event(&mut self, now: Duration) -> Option<WatchEvent> {
         let event = self.cursor.next(&self.watcher)?;
         if let WatchEvent::Key(key, _) = &event {
@@ -134,7 +134,8 @@ impl Listener {
         self.kept_sessions.get(key) == Some(&true)
     }
 
-    /// Gives up requests that are overdue or whose node has stopped, and follows the layout.
+    /// Fails requests that are overdue or whose node has stopped, and updates the sources from the
+    /// latest layout.
     pub(super) fn tick(&mut self, world: &mut World) {
         for (caller, pending) in &self.pending {
             if world.now >= pending.until
@@ -143,11 +144,7 @@ impl Listener {
                 world.schedule(0, Event::Return(*caller, None));
             }
         }
-        let nodes = world
-            .cluster
-            .hosts
-            .iter()
-            .filter_map(|host| host.node.as_ref());
+        let nodes = world.cluster.running();
         let layouts = nodes.map(Node::described_layout);
         let layout = layouts.max_by_key(|layout| layout.version());
         // The listener polls other regions only if its own has no replicas.
@@ -158,26 +155,27 @@ impl Listener {
         let members = layout
             .unwrap_or(&world.cluster.settled_layout)
             .nodes()
-            .iter();
-        let members = members.map(|node| node.id.0 as usize);
-        let wanted =
-            members.filter(|node| is_elsewhere || !world.cluster.is_far(self.beside, *node));
-        let source = |node| (node, self.sources.remove(&node).unwrap_or_default());
-        self.sources = wanted.map(source).collect();
+            .iter()
+            .map(|node| node.id.0 as usize);
+        let wanted = members
+            .filter(|node| is_elsewhere || !world.cluster.is_cross_region(self.beside, *node));
+        self.sources = wanted
+            .map(|node| (node, self.sources.remove(&node).unwrap_or_default()))
+            .collect();
     }
 
-    /// Sends all requests that are due, and plans the next wake-up.
+    /// Sends all requests that are due, and schedules the next wake-up.
     pub(super) fn send_due(&mut self, world: &mut World) {
         while let Some((ticket, mut header, request)) = self.watcher.next_request(world.elapsed()) {
-            if let (Some(sessions), Request::Get(get)) = (&header.session, &request) {
-                let kept = self.kept_sessions.get_mut(&get.key);
-                kept.into_iter()
-                    .for_each(|kept| *kept &= !sessions.is_empty());
+            if let (Some(sessions), Request::Get(get)) = (&header.session, &request)
+                && let Some(kept) = self.kept_sessions.get_mut(&get.key)
+            {
+                *kept &= !sessions.is_empty();
             }
             if world.profile.mutant == Some(Mutant::WatchWithoutSession) {
                 header.session = header.session.map(|_| Vec::new());
             }
-            let node = self.some_node();
+            let node = self.draw_node();
             self.send(world, node, RequestKind::Watcher(ticket), header, request);
         }
         let mut next_at = self
@@ -185,12 +183,14 @@ impl Listener {
             .wake_at()
             .map_or(u64::MAX, |at| at.as_micros() as u64);
         let mut due = Vec::new();
-        for (node, source) in self.sources.iter_mut().filter(|_| self.listens) {
-            if source.poll_at <= world.now {
-                source.poll_at = u64::MAX;
-                due.push((*node, source.position));
+        if self.listens {
+            for (node, source) in &mut self.sources {
+                if source.poll_at <= world.now {
+                    source.poll_at = u64::MAX;
+                    due.push((*node, source.position));
+                }
+                next_at = next_at.min(source.poll_at);
             }
-            next_at = next_at.min(source.poll_at);
         }
         for (node, position) in due {
             let request = Request::Notify(NotifyRequest {
@@ -212,7 +212,7 @@ impl Listener {
                 request,
             );
         }
-        // The tick plans the later ones.
+        // Wake-ups beyond the next tick are scheduled by that tick.
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
         if !is_planned && next_at < world.now + TICK_US {
             self.wake_at = next_at;
@@ -220,14 +220,14 @@ impl Listener {
         }
     }
 
-    /// Sends a request whose response [`Listener::on_return`] returns.
+    /// Sends a probe request. [`Listener::on_return`] returns its response to the caller.
     pub(super) fn send_probe(&mut self, world: &mut World, request: Request) {
-        let node = self.some_node();
+        let node = self.draw_node();
         self.send(world, node, RequestKind::Probe, Header::default(), request);
     }
 
-    fn some_node(&mut self) -> usize {
-        let nodes = Vec::from_iter(self.sources.keys().copied());
+    fn draw_node(&mut self) -> usize {
+        let nodes: Vec<_> = self.sources.keys().copied().collect();
         nodes.choose(&mut self.rng).copied().unwrap_or(self.beside)
     }
 
@@ -239,7 +239,8 @@ impl Listener {
         header: Header,
         request: Request,
     ) {
-        let (caller, epoch) = (self.next_caller, world.cluster.running_epoch(node));
+        let caller = self.next_caller;
+        let epoch = world.cluster.running_epoch(node);
         self.next_caller += 1;
         let until = world.now + CLIENT_TIMEOUT_US;
         self.pending.insert(
@@ -253,14 +254,14 @@ impl Listener {
         );
         if epoch.is_none() {
             world.schedule(100, Event::Return(caller, None));
-        } else if let Some(delay) = self.delay(world, self.beside, node) {
+        } else if let Some(delay) = self.draw_delay(world, self.beside, node) {
             world.send_request(delay, node, Caller(caller), header, request);
         }
     }
 
-    /// Brings a response from its node to the listener.
-    pub(super) fn carry(&mut self, world: &mut World, responded: NodeResponse) {
-        if let Some(delay) = self.delay(world, responded.node, self.beside) {
+    /// Schedules the delivery of a node's response to the listener, unless the network drops it.
+    pub(super) fn deliver_response(&mut self, world: &mut World, responded: NodeResponse) {
+        if let Some(delay) = self.draw_delay(world, responded.node, self.beside) {
             world.schedule(
                 delay,
                 Event::Return(responded.caller, Some(responded.response)),
@@ -268,15 +269,16 @@ impl Listener {
         }
     }
 
-    /// How long a request or a response takes, in microseconds. `None` if it is lost.
-    fn delay(&mut self, world: &mut World, from: usize, to: usize) -> Option<u64> {
-        if !world.network.carries(from, to) || self.rng.random_bool(world.faults.loss) {
+    /// Draws a message's latency in microseconds. Returns `None` if the message is lost.
+    fn draw_delay(&mut self, world: &mut World, from: usize, to: usize) -> Option<u64> {
+        if !world.network.is_link_up(from, to) || self.rng.random_bool(world.faults.loss) {
             return None;
         }
-        Some(world.distance_us(from, to) + if self.is_near { 100 } else { world.delay() })
+        Some(world.region_latency_us(from, to) + if self.is_near { 100 } else { world.delay() })
     }
 
-    /// Takes a response, or gives up its request. Returns the response if it belongs to a probe.
+    /// Handles a response, or a failed request if `response` is `None`. Returns the response if it
+    /// belongs to a probe.
     pub(super) fn on_return(
         &mut self,
         world: &World,
@@ -291,7 +293,8 @@ impl Listener {
             RequestKind::Probe => return Ok(Some(response)),
             RequestKind::LongPoll => self.on_poll_response(world, node, response),
             RequestKind::Watcher(ticket) => {
-                let (now, clock_ms) = (world.elapsed(), world.clock_ms(self.beside));
+                let now = world.elapsed();
+                let clock_ms = world.clock_ms(self.beside);
                 self.watcher.on_response(now, clock_ms, ticket, response)?;
             }
         }
@@ -302,7 +305,8 @@ impl Listener {
         let Some(source) = self.sources.get_mut(&node) else {
             return;
         };
-        let (now, before) = (world.elapsed(), source.view.take());
+        let now = world.elapsed();
+        let before = source.view.take();
         source.poll_at = world.now + RETRY_US;
         if let Response::Notifications(notifications) = response {
             let position = source.position.replace(notifications.position);

@@ -1,17 +1,17 @@
 //! Clients that watch the keys and prefixes of the other workloads.
 //!
-//! A quarter of the seeds have them. Each client has a [`Listener`], which runs the production code
-//! of a watch. These rules are checked:
+//! Runs in a quarter of the seeds. Each client has a [`Listener`], which runs the production watch
+//! code. The invariants are:
 //!
-//! - After convergence, a client has what a read of all replicas returns. This also holds if its
-//!   listener gets no notifications, or if the client has been slow.
-//! - While nodes are healthy, a client never gets a value again that it has seen removed. The rule
-//!   also holds during faults, until the watcher gives up the session of the key, or a disk loses
-//!   data. It is checked for the registers and the CRDT clients, but not for counters, and not for
-//!   values that may have expired.
-//! - While nodes are healthy, a client that gets notifications has each change within
-//!   [`DELAY_US_MAX`]. A *probe* lists the values of all replicas this often. If two probes in a
-//!   row agree about a key, the client must agree with them, or have got an event in between.
+//! - After convergence, a client's state matches a read of all replicas, even if its listener
+//!   receives no notifications or the client was slow.
+//! - In a healthy cluster, a value that a client has seen removed never reappears. This also holds
+//!   during faults, until the watcher drops the key's session or a disk loses data. It is checked
+//!   for the register and CRDT workloads, except for counters and values that may have expired.
+//! - In a healthy cluster, a client with notifications receives each change within
+//!   [`DELAY_US_MAX`]. A *probe* lists the values of all replicas at this interval. If two
+//!   consecutive probes agree on a key, the client must match them or have received an event in
+//!   between.
 
 mod client;
 mod listener;
@@ -24,26 +24,26 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha12Rng;
 
-use self::client::{Client, Values, comparable};
+use self::client::{Client, Values, normalize_content};
 use self::listener::Listener;
-use super::redis::is_healthy;
+use super::redis::had_no_faults;
 use crate::profile::Mutant;
 use crate::random::stream;
-use crate::requests::reading;
+use crate::requests::read_options;
 use crate::world::World;
 use crate::world::actors::{ActorRequirement, START_US, Workload};
 use crate::world::events::Event;
 use crate::world::rpc::{CALLER_BITS, NodeResponse};
 
-/// The lowest caller id of these requests. The bits from [`PORT_SHIFT`] on have the number of the
-/// listener.
+/// The first caller id of this workload. The bits from [`PORT_SHIFT`] upwards hold the listener's
+/// index.
 const CALLERS: u64 = 3 << CALLER_BITS;
 const PORT_SHIFT: u32 = 32;
 const PORTS: usize = 6;
 /// How often listeners look for lost requests and for new nodes, in microseconds.
 const TICK_US: u64 = 500_000;
-/// How long a change may take to reach a client, in microseconds. It allows for the skew of clocks
-/// when a value expires, and is far below the 30 s after which a watcher reads by itself.
+/// How long a change may take to reach a client, in microseconds. It allows for clock skew when a
+/// value expires, and is far below the watcher's 30 s polling interval.
 const DELAY_US_MAX: u64 = 4_000_000;
 
 /// One client and its listener.
@@ -53,31 +53,31 @@ struct Watch {
     listener: Listener,
     client: Client,
     is_ready: bool,
-    /// Whether the client often takes no events for a long time.
+    /// Whether the client often stops consuming events for a long time.
     is_slow: bool,
-    /// The client takes no events before this time.
+    /// The client consumes no events before this time.
     busy_until: u64,
     /// When the next probe is sent.
     probe_at: u64,
-    /// When the last probe ended, and what it has found.
+    /// The completion time and result of the last probe.
     probed: Option<(u64, Values)>,
 }
 
-/// All watches of a seed. In [`Event::Begin`], their numbers wake them, and [`PORTS`] is the
-/// tick.
+/// All watches of a run. In [`Event::Begin`], a watch's index wakes that watch, and [`PORTS`]
+/// denotes the periodic tick.
 pub(crate) struct WatchWorkload {
     rng: ChaCha12Rng,
     watches: Vec<Watch>,
-    is_over: bool,
+    is_finished: bool,
 }
 
-fn are_healthy(world: &World) -> bool {
-    world.scope.is_calm || is_healthy(world)
+fn is_fault_free(world: &World) -> bool {
+    world.scope.is_calm || had_no_faults(world)
 }
 
 impl WatchWorkload {
-    /// Creates the watchers, if the seed has any. Mutants of other rules run without them, so that
-    /// the checks of these rules must catch them.
+    /// Creates the workload, or returns `None` if this seed does not run it. It is disabled for
+    /// mutants unrelated to watches, so that the checks meant for those mutants must catch them.
     pub(crate) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
         use Mutant::{NotifyOnlyFirst, WatchWithoutSession};
         let mut rng = stream(seed, 15);
@@ -85,14 +85,14 @@ impl WatchWorkload {
         (rng.random_bool(0.25) && may_watch).then(|| WatchWorkload {
             rng,
             watches: Vec::new(),
-            is_over: false,
+            is_finished: false,
         })
     }
 
-    /// Begins to watch a key of some workload, or a prefix of that key.
+    /// Starts watching a key of another workload, or a prefix of that key.
     fn add_watch(&mut self, world: &World) {
         let rng = &mut self.rng;
-        let others = Vec::from_iter(world.actors.workloads());
+        let others: Vec<_> = world.actors.workloads().collect();
         let keys = others.choose(rng).map(|workload| workload.keys());
         let Some((bucket, key)) = keys.unwrap_or_default().choose(rng).cloned() else {
             return;
@@ -132,14 +132,14 @@ impl WatchWorkload {
             }
             watch.listener.tick(world);
             watch.probe(world);
-            watch.act(world);
+            watch.poll(world);
         }
     }
 }
 
 impl Watch {
-    /// Lets the client take its events, and the listener send its requests.
-    fn act(&mut self, world: &mut World) {
+    /// Delivers pending events to the client, and sends the listener's due requests.
+    fn poll(&mut self, world: &mut World) {
         while world.now >= self.busy_until
             && let Some(event) = self.listener.next_event(world.elapsed())
         {
@@ -148,9 +148,9 @@ impl Watch {
                 continue;
             };
             let content = content.as_ref().map(|shown| &shown.content);
-            let is_protected = self.listener.has_kept_session(&key) && world.keeps_all_data();
-            if let Some(dot) = self.client.take(world, &self.bucket, &key, content)
-                && (are_healthy(world) || is_protected)
+            let is_protected = self.listener.has_kept_session(&key) && world.has_kept_all_data();
+            if let Some(dot) = self.client.apply_event(world, &self.bucket, &key, content)
+                && (is_fault_free(world) || is_protected)
             {
                 self.report(
                     world,
@@ -162,7 +162,7 @@ impl Watch {
     }
 
     fn probe(&mut self, world: &mut World) {
-        let is_prompt = self.listener.listens && !self.is_slow && are_healthy(world);
+        let is_prompt = self.listener.listens && !self.is_slow && is_fault_free(world);
         if is_prompt && world.now >= self.probe_at {
             self.probe_at = u64::MAX;
             let (Target::Key(prefix) | Target::Prefix(prefix)) = &self.target;
@@ -171,7 +171,7 @@ impl Watch {
                 prefix: prefix.clone(),
                 limit: 1_000,
                 values: true,
-                options: reading(Quorum::All),
+                options: read_options(Quorum::All),
                 ..ListRequest::default()
             };
             self.listener.send_probe(world, Request::List(list));
@@ -185,10 +185,16 @@ impl Watch {
             Response::Listed(listing) if listing.next.is_none() => listing,
             _ => return,
         };
-        let found = listing.keys.into_iter().zip(listing.contents);
-        let found = found.filter(|(key, _)| self.target.contains(key));
-        let found: Values = found.map(|(key, is)| (key, comparable(is))).collect();
-        if let Some((since, before)) = before.filter(|_| are_healthy(world)) {
+        let found: Values = listing
+            .keys
+            .into_iter()
+            .zip(listing.contents)
+            .filter(|(key, _)| self.target.contains(key))
+            .map(|(key, content)| (key, normalize_content(content)))
+            .collect();
+        if is_fault_free(world)
+            && let Some((since, before)) = before
+        {
             world.count("watch: probed");
             for key in self.client.differences(&found) {
                 if before.get(&key) == found.get(&key) && !self.client.has_event_since(&key, since)
@@ -201,17 +207,20 @@ impl Watch {
     }
 
     fn check_at_rest(&self, world: &mut World) {
-        let keys = world
+        let keys: BTreeSet<String> = world
             .actors
             .workloads()
-            .flat_map(|workload| workload.keys());
-        let keys = keys.filter(|(bucket, key)| *bucket == self.bucket && self.target.contains(key));
-        let keys = keys.map(|(_, key)| key);
-        let keys: BTreeSet<String> = keys.chain(self.client.values.keys().cloned()).collect();
+            .flat_map(|workload| workload.keys())
+            .filter(|(bucket, key)| *bucket == self.bucket && self.target.contains(key))
+            .map(|(_, key)| key)
+            .chain(self.client.values.keys().cloned())
+            .collect();
         let mut found = Values::new();
         for key in keys {
             match world.read_at_rest(&self.bucket, &key).map(Response::of_key) {
-                Some(Ok(KeyResponse::Found(is))) => drop(found.insert(key, comparable(is))),
+                Some(Ok(KeyResponse::Found(content))) => {
+                    found.insert(key, normalize_content(content));
+                }
                 Some(Ok(KeyResponse::Absent)) => {}
                 other => self.report(world, &format!("a read of {key} gave {other:?}")),
             }
@@ -231,19 +240,23 @@ impl Watch {
     }
 
     fn report_stale(&self, world: &mut World, when: &str, key: &str, found: &Values) {
-        let (has, is) = (self.client.values.get(key), found.get(key));
-        let why = format!("{when}, key {key} holds {is:?}, but the client has {has:?}");
-        self.report(world, &why);
+        let at_client = self.client.values.get(key);
+        let stored = found.get(key);
+        let problem =
+            format!("{when}, key {key} holds {stored:?}, but the client has {at_client:?}");
+        self.report(world, &problem);
     }
 
-    fn report(&self, world: &mut World, why: &str) {
-        let (target, bucket, now) = (&self.target, &self.bucket, world.now);
-        let violation = format!("watch of {target:?} in {bucket} at {now}: {why}");
+    fn report(&self, world: &mut World, problem: &str) {
+        let target = &self.target;
+        let bucket = &self.bucket;
+        let now = world.now;
+        let violation = format!("watch of {target:?} in {bucket} at {now}: {problem}");
         world.violations.push(violation);
     }
 }
 
-fn listener_of(caller: u64) -> usize {
+fn listener_index(caller: u64) -> usize {
     ((caller - CALLERS) >> PORT_SHIFT) as usize
 }
 
@@ -258,31 +271,31 @@ impl Workload for WatchWorkload {
 
     fn begin(&mut self, world: &mut World, listener: usize) {
         match self.watches.get_mut(listener) {
-            _ if self.is_over => {}
-            Some(watch) => watch.act(world),
+            _ if self.is_finished => {}
+            Some(watch) => watch.poll(world),
             None => self.tick(world),
         }
     }
 
     fn on_response(&mut self, world: &mut World, responded: NodeResponse) {
-        let listener = &mut self.watches[listener_of(responded.caller)].listener;
-        listener.carry(world, responded);
+        let listener = &mut self.watches[listener_index(responded.caller)].listener;
+        listener.deliver_response(world, responded);
     }
 
     fn on_return(&mut self, world: &mut World, caller: u64, response: Option<Response>) {
-        if self.is_over {
+        if self.is_finished {
             return;
         }
-        let watch = &mut self.watches[listener_of(caller)];
+        let watch = &mut self.watches[listener_index(caller)];
         match watch.listener.on_return(world, caller, response) {
             Ok(Some(probed)) => watch.on_probe(world, probed),
             Ok(None) => {}
             Err(error) => {
-                self.is_over = true;
+                self.is_finished = true;
                 return watch.report(world, &format!("it has ended: {error}"));
             }
         }
-        watch.act(world);
+        watch.poll(world);
     }
 
     fn needs(&self, need: ActorRequirement) -> bool {
@@ -294,7 +307,7 @@ impl Workload for WatchWorkload {
     }
 
     fn check(&mut self, world: &mut World) {
-        self.is_over = true;
+        self.is_finished = true;
         for watch in &self.watches {
             watch.check_at_rest(world);
         }

@@ -134,7 +134,8 @@ fn guard_a_file(faults: &mut FaultInjector, locks: Vec<Command>) {
     let seconds = from_environment("QUORATE_FAULTS_SECONDS", SECONDS);
     let file = faults.cluster.dir().join("guarded");
     let read = || fs::read_to_string(&file).unwrap_or_default();
-    let (history, ended) = (History::default(), AtomicBool::new(false));
+    let history = History::default();
+    let ended = AtomicBool::new(false);
     let (during_faults, goes_on) = thread::scope(|scope| {
         let _stop = StopOnDrop(&ended);
         for (holder, mut lock) in locks.into_iter().enumerate() {
@@ -159,10 +160,13 @@ fn guard_a_file(faults: &mut FaultInjector, locks: Vec<Command>) {
     });
 
     let turns = during_faults.lines().count() as u64;
-    let holders = BTreeSet::from_iter(during_faults.lines()).len();
+    let holders = during_faults.lines().collect::<BTreeSet<_>>().len();
     eprintln!("{turns} turns of {holders} holders: {:?}", faults.counts);
     let text = read();
-    let overlaps = Vec::from_iter(text.lines().filter(|line| line.starts_with("overlap")));
+    let overlaps: Vec<_> = text
+        .lines()
+        .filter(|line| line.starts_with("overlap"))
+        .collect();
     assert!(overlaps.is_empty(), "{overlaps:#?} {:#?}", history.notes());
     assert!(goes_on, "no client gets the lock after the faults");
     let is_enough = holders > 1 && turns >= seconds / SECONDS_PER_TURN_MAX;

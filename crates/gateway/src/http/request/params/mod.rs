@@ -1,7 +1,7 @@
-//! Reads query parameters strictly.
+//! Strict parsing of query parameters.
 //!
-//! An unknown parameter is rejected, never ignored. For example, if `?W=3` were ignored, a write
-//! would be acknowledged with fewer replicas than its writer asked for.
+//! An unknown parameter is rejected, never ignored. If `?W=3` were ignored, for example, a write
+//! would be acknowledged by fewer replicas than the client requested.
 
 use quorate_protocol::{
     ExpirySpec, KEY_BYTES_MAX, LIST_VALUE_BYTES_MAX, Options, QUORUM_COUNT_MAX, Quorum,
@@ -40,7 +40,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    fn method(self) -> &'static str {
+    fn display_name(self) -> &'static str {
         match self {
             Get => "GET",
             Put => "PUT",
@@ -56,40 +56,40 @@ impl Operation {
     }
 }
 
-/// The query of a request.
+/// The parsed query parameters of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Params {
     /// Quorums and `return_body`.
     pub(crate) options: Options,
-    /// In milliseconds, at least 1 if given. 0 means the default.
+    /// The request timeout in milliseconds. 0 selects the default.
     pub(crate) timeout_ms: u32,
     /// Whether one replica is enough if the quorum cannot be reached.
     pub(crate) degraded: bool,
     /// The time to live that the request sets. For a get, it comes from `touch`.
     pub(crate) lifetime: Option<ExpirySpec>,
-    /// Changes the meaning of `ttl`, so `lifetime` already includes it.
+    /// Modifies `ttl`. Parsing has already applied it to `lifetime`.
     extend_only: bool,
     /// The prefix of the keys in a listing.
     pub(crate) prefix: String,
-    /// The listing contains only keys after this one.
+    /// The pagination cursor: the listing continues after this key.
     pub(crate) after: Option<String>,
-    /// The listing contains only this key and greater ones.
+    /// The inclusive start of the listed key range.
     pub(crate) start: Option<String>,
-    /// The listing contains only keys less than this one.
+    /// The exclusive end of the listed key range.
     pub(crate) end: Option<String>,
-    /// Whether the listing begins with the greatest key.
+    /// Whether keys are listed in descending order.
     pub(crate) reverse: bool,
     /// Whether the listing contains the values.
     pub(crate) values: bool,
     /// The maximum number of keys in a listing, at least 1 if given.
     pub(crate) limit: Option<u64>,
-    /// The size of the values at which a page of a listing ends, in bytes. 0 means the default.
+    /// The size limit for the values in one page of a listing, in bytes. 0 selects the default.
     pub(crate) max_bytes: u32,
     /// Identifies one acquisition of a lock.
     pub(crate) lock_id: Option<String>,
-    /// The name that other clients of the lock see.
+    /// The holder name that is reported to the lock's other clients.
     pub(crate) lock_name: Option<String>,
-    /// The lease of a lock. Its range is not validated yet.
+    /// The lock's lease duration. Its range has not been validated yet.
     pub(crate) lease_ms: Option<u32>,
     /// The maximum wait for a lock. 0 is a try-lock.
     pub(crate) wait_ms: u32,
@@ -98,13 +98,17 @@ pub(crate) struct Params {
 struct ParamSpec {
     name: ParamName,
     text: &'static str,
-    of: &'static [Operation],
+    operations: &'static [Operation],
 }
 
-/// Defines [`ParamName`], [`PARAMETERS`] and [`apply`] from one row for each parameter: its name in
-/// the code and in a query, the operations that accept it, and what it sets.
+/// Defines [`ParamName`], [`PARAMETERS`] and [`apply`] from one row per parameter: its variant
+/// name, its name in a query, the operations that accept it, and the statement that stores its
+/// value.
 macro_rules! parameters {
-    (|$params:ident, $given:ident| $($name:ident, $text:literal, $of:expr => $set:expr;)*) => {
+    (
+        |$params:ident, $given:ident|
+        $($name:ident, $text:literal, $operations:expr => $set:expr;)*
+    ) => {
         /// A query parameter.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub(crate) enum ParamName {
@@ -112,7 +116,7 @@ macro_rules! parameters {
         }
 
         const PARAMETERS: &[ParamSpec] =
-            &[$(ParamSpec { name: ParamName::$name, text: $text, of: $of }),*];
+            &[$(ParamSpec { name: ParamName::$name, text: $text, operations: $operations }),*];
 
         fn apply(
             $params: &mut Params,
@@ -127,7 +131,7 @@ macro_rules! parameters {
     };
 }
 
-/// The parameters that the handlers of buckets and repairs read by themselves.
+/// The parameters that the bucket and repair handlers parse themselves.
 const OTHER_NAMES: [&str; 3] = ["confirm", "partition", "skip_unreachable_regions"];
 
 const ANY: &[Operation] = &[
@@ -161,9 +165,9 @@ parameters! {
     Reservation, "reservation", &[Get, Put, Delete, Change] =>
         params.options.reservation = Some(given.reservation()?);
     ExtendOnly, "extend_only", &[Expire] => params.extend_only = given.boolean()?;
-    Prefix, "prefix", &[List] => params.prefix = given.part_of_key()?;
-    Start, "start", &[List] => params.start = Some(given.part_of_key()?);
-    End, "end", &[List] => params.end = Some(given.part_of_key()?);
+    Prefix, "prefix", &[List] => params.prefix = given.key_bound()?;
+    Start, "start", &[List] => params.start = Some(given.key_bound()?);
+    End, "end", &[List] => params.end = Some(given.key_bound()?);
     Reverse, "reverse", &[List] => params.reverse = given.boolean()?;
     Values, "values", &[List] => params.values = given.boolean()?;
     After, "after", &[List] => params.after = Some(given.cursor()?);
@@ -175,15 +179,15 @@ parameters! {
     Wait, "wait", &[Acquire] => params.wait_ms = given.duration_ms()?;
 }
 
-/// Why a query is rejected.
+/// The reason for rejecting a query.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub(crate) enum ParamError {
     #[error("invalid query string: {0}.")]
     Undecodable(PercentError),
     #[error(
         "unknown parameter '{name}'{}; valid parameters for {method}: {}.",
-        hint(*nearest),
-        list(valid)
+        format_suggestion(*nearest),
+        join_names(valid)
     )]
     Unknown {
         name: String,
@@ -193,7 +197,7 @@ pub(crate) enum ParamError {
     },
     #[error(
         "parameter '{name}' does not apply to {method}; valid parameters: {}.",
-        list(valid)
+        join_names(valid)
     )]
     NotApplicable {
         name: &'static str,
@@ -227,7 +231,7 @@ pub(crate) enum ParamError {
     },
 }
 
-/// Shortens a text from the client for an error message, because a long one would hide the rest.
+/// Truncates client input for an error message, so that it does not drown out the rest.
 pub(crate) fn shorten(text: &str) -> String {
     const CHARS_MAX: usize = 40;
     match text.char_indices().nth(CHARS_MAX) {
@@ -236,11 +240,11 @@ pub(crate) fn shorten(text: &str) -> String {
     }
 }
 
-fn hint(nearest: Option<&'static str>) -> String {
+fn format_suggestion(nearest: Option<&'static str>) -> String {
     nearest.map_or_else(String::new, |name| format!(" (did you mean '{name}'?)"))
 }
 
-fn list(names: &[&str]) -> String {
+fn join_names(names: &[&str]) -> String {
     names.join(", ")
 }
 
@@ -278,30 +282,30 @@ impl From<ParamError> for Problem {
     }
 }
 
-/// Reads the query of a request. Names and values are form-encoded: percent-encoded UTF-8, with `+`
-/// for a space.
+/// Parses a request's query. Names and values are form-encoded: percent-encoded UTF-8, with `+` for
+/// a space.
 pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params, ParamError> {
     let mut params = Params::default();
     let mut seen = [false; PARAMETERS.len()];
-    for pair in pairs(query) {
+    for pair in decode_pairs(query) {
         let (name, value) = pair?;
-        let Some(at) = PARAMETERS.iter().position(|p| p.text == name) else {
+        let Some(index) = PARAMETERS.iter().position(|p| p.text == name) else {
             return Err(ParamError::Unknown {
-                nearest: nearest(&name, operation),
+                nearest: closest_name(&name, operation),
                 name: shorten(&name),
-                method: operation.method(),
-                valid: valid(operation),
+                method: operation.display_name(),
+                valid: valid_names(operation),
             });
         };
-        let parameter = &PARAMETERS[at];
-        if !parameter.of.contains(&operation) {
+        let parameter = &PARAMETERS[index];
+        if !parameter.operations.contains(&operation) {
             return Err(ParamError::NotApplicable {
                 name: parameter.text,
-                method: operation.method(),
-                valid: valid(operation),
+                method: operation.display_name(),
+                valid: valid_names(operation),
             });
         }
-        if std::mem::replace(&mut seen[at], true) {
+        if std::mem::replace(&mut seen[index], true) {
             return Err(ParamError::Repeated {
                 name: parameter.text,
             });
@@ -316,14 +320,14 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
     Ok(params)
 }
 
-/// Reads the query of a route that is not about a key. It may contain at most one parameter, which
-/// must be one of `known`. Returns the value of that parameter.
-pub(crate) fn at_most_one(
+/// Parses a query that may contain at most one parameter, which must be one of `known`, and returns
+/// its value. Used by routes that do not take key parameters.
+pub(crate) fn parse_single(
     query: Option<&str>,
     known: &[&'static str],
 ) -> Result<Option<String>, Problem> {
     let mut found = None;
-    for pair in pairs(query) {
+    for pair in decode_pairs(query) {
         let (name, value) = pair?;
         if !known.contains(&name.as_str()) {
             let valid = match known {
@@ -345,14 +349,14 @@ pub(crate) fn at_most_one(
     Ok(found)
 }
 
-/// Rejects the parameters that any route of the API takes. All others pass.
-pub(crate) fn reject_known(query: Option<&str>) -> Result<(), Problem> {
+/// Rejects parameters that have a meaning on any API route, and ignores all others.
+pub(crate) fn reject_api_parameters(query: Option<&str>) -> Result<(), Problem> {
     let is_known =
-        |name: &str| OTHER_NAMES.contains(&name) || PARAMETERS.iter().any(|one| one.text == name);
+        |name: &str| OTHER_NAMES.contains(&name) || PARAMETERS.iter().any(|spec| spec.text == name);
     for pair in query.unwrap_or_default().split('&') {
         let name = pair.split_once('=').map_or(pair, |(name, _)| name);
         if form_decode(name).is_ok_and(|name| is_known(&name)) {
-            at_most_one(Some(name), &[])?;
+            parse_single(Some(name), &[])?;
         }
     }
     Ok(())
@@ -363,48 +367,51 @@ impl Params {
         if self.lifetime.is_some() {
             return Err(ParamError::ConflictingTtls);
         }
-        self.lifetime = lifetime(ttl, ttl_if_new)?;
+        self.lifetime = parse_expiry(ttl, ttl_if_new)?;
         Ok(())
     }
 
-    /// A touch returns the value, and never makes it expire earlier.
+    /// Applies `touch`: the get returns the value, and extends its TTL but never shortens it.
     fn touch(&mut self, ttl_ms: u64) {
         self.lifetime = Some(ExpirySpec::MsAtLeast(ttl_ms));
         self.options.return_body = true;
     }
 }
 
-/// The decoded names and values of a query. A trailing or doubled '&' leaves an empty pair. It has
-/// no meaning and is skipped.
-fn pairs(query: Option<&str>) -> impl Iterator<Item = Result<(String, String), ParamError>> {
-    let pairs = query.unwrap_or_default().split('&');
-    pairs.filter(|pair| !pair.is_empty()).map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Ok((form_decode(name)?, form_decode(value)?))
-    })
+/// Returns the decoded names and values of a query. Empty pairs, from a trailing or doubled `&`,
+/// are skipped.
+fn decode_pairs(query: Option<&str>) -> impl Iterator<Item = Result<(String, String), ParamError>> {
+    query
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty())
+        .map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Ok((form_decode(name)?, form_decode(value)?))
+        })
 }
 
 fn form_decode(text: &str) -> Result<String, ParamError> {
     percent::decode(&text.replace('+', " ")).map_err(ParamError::Undecodable)
 }
 
-/// Reads `ttl` or `ttl_if_new`. A request may have only one of them.
-pub(crate) fn lifetime(
+/// Parses `ttl` or `ttl_if_new`, which are mutually exclusive.
+pub(crate) fn parse_expiry(
     ttl: Option<&str>,
     ttl_if_new: Option<&str>,
 ) -> Result<Option<ExpirySpec>, ParamError> {
-    let lifetime = match (ttl, ttl_if_new) {
+    let expiry = match (ttl, ttl_if_new) {
         (None, None) => return Ok(None),
         (Some(ttl), None) => {
-            ExpirySpec::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).not_a_ttl(e))?
+            ExpirySpec::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).invalid_ttl(e))?
         }
         (None, Some(ttl)) => ExpirySpec::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
         (Some(_), Some(_)) => return Err(ParamError::ConflictingTtls),
     };
-    Ok(Some(lifetime))
+    Ok(Some(expiry))
 }
 
-/// A parameter with the value that a client has given.
+/// A parameter name with its unparsed value.
 #[derive(Clone, Copy)]
 struct ParamValue<'a> {
     name: &'static str,
@@ -424,11 +431,11 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    fn impossible(self, why: impl Into<String>) -> ParamError {
+    fn invalid_argument(self, reason: impl Into<String>) -> ParamError {
         ParamError::InvalidArgument {
             name: self.name,
             value: shorten(self.value),
-            why: why.into(),
+            why: reason.into(),
         }
     }
 
@@ -438,23 +445,24 @@ impl<'a> ParamValue<'a> {
 
     fn cursor(self) -> Result<String, ParamError> {
         match cursor::decode(self.value) {
-            Some(key) => ParamValue::new(self.name, &key).part_of_key(),
+            Some(key) => ParamValue::new(self.name, &key).key_bound(),
             None => Err(self.malformed("a key or the 'next' cursor of a previous response")),
         }
     }
 
-    fn part_of_key(self) -> Result<String, ParamError> {
+    fn key_bound(self) -> Result<String, ParamError> {
         if self.value.len() > KEY_BYTES_MAX {
-            return Err(self.impossible(format!("maximum key length is {KEY_BYTES_MAX} bytes")));
+            return Err(
+                self.invalid_argument(format!("maximum key length is {KEY_BYTES_MAX} bytes"))
+            );
         }
         Ok(self.value.to_owned())
     }
 
-    /// Reads the number of keys. The caller checks the maximum, because that depends on the
-    /// response's format.
+    /// Parses a key count. The caller checks the maximum, which depends on the response format.
     fn limit(self) -> Result<u64, ParamError> {
         match self.value.parse() {
-            Ok(0) => Err(self.impossible("must be at least 1")),
+            Ok(0) => Err(self.invalid_argument("must be at least 1")),
             Ok(limit) if self.is_number() => Ok(limit),
             _ => Err(self.malformed("a number of keys")),
         }
@@ -475,15 +483,20 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    fn quorum(self, least: u8) -> Result<Quorum, ParamError> {
+    fn quorum(self, min: u8) -> Result<Quorum, ParamError> {
         let has_sign = self.value.starts_with('+');
-        match self.value.parse::<Quorum>().ok().filter(|_| !has_sign) {
-            Some(Quorum::Count(count)) if count < least => {
-                Err(self.impossible(format!("must be at least {least}")))
+        let parsed = if has_sign {
+            None
+        } else {
+            self.value.parse::<Quorum>().ok()
+        };
+        match parsed {
+            Some(Quorum::Count(count)) if count < min => {
+                Err(self.invalid_argument(format!("must be at least {min}")))
             }
             Some(quorum) => Ok(quorum),
             None if self.is_number() => {
-                Err(self.impossible(format!("must be at most {QUORUM_COUNT_MAX}")))
+                Err(self.invalid_argument(format!("must be at most {QUORUM_COUNT_MAX}")))
             }
             None => Err(self.malformed(format!(
                 "a number up to {QUORUM_COUNT_MAX}, one, quorum, all, local_quorum or each_quorum"
@@ -492,8 +505,9 @@ impl<'a> ParamValue<'a> {
     }
 
     fn boolean(self) -> Result<bool, ParamError> {
-        let parsed = self.value.parse();
-        parsed.map_err(|_| self.malformed("true or false"))
+        self.value
+            .parse()
+            .map_err(|_| self.malformed("true or false"))
     }
 
     fn degraded(self) -> Result<bool, ParamError> {
@@ -503,20 +517,21 @@ impl<'a> ParamValue<'a> {
         }
     }
 
-    /// Reads a time to live that cannot be `none`, in milliseconds.
+    /// Parses a time to live into milliseconds. `none` is not accepted.
     fn ttl_ms(self) -> Result<u64, ParamError> {
-        ExpirySpec::parse_ms(self.value).map_err(|error| self.not_a_ttl(error))
+        ExpirySpec::parse_ms(self.value).map_err(|error| self.invalid_ttl(error))
     }
 
-    fn not_a_ttl(self, error: TtlError) -> ParamError {
+    fn invalid_ttl(self, error: TtlError) -> ParamError {
         match error {
             TtlError::Malformed if self.name == "ttl" => self.malformed(error.to_string()),
             TtlError::Malformed => self.malformed("a duration such as 90s, 12h or 30d"),
-            TtlError::OutOfBounds => self.impossible(error.to_string()),
+            TtlError::OutOfBounds => self.invalid_argument(error.to_string()),
         }
     }
 
-    /// Whole milliseconds, rounded up, because 0 has a special meaning. Saturates at 49 days.
+    /// Parses a duration into milliseconds, rounding up because 0 has a special meaning. Saturates
+    /// at 49 days.
     fn duration_ms(self) -> Result<u32, ParamError> {
         let Ok(duration) = parse_duration(self.value) else {
             return Err(self.malformed("a duration such as 250ms, 2s or 1h30m"));
@@ -528,46 +543,47 @@ impl<'a> ParamValue<'a> {
     fn timeout_ms(self) -> Result<u32, ParamError> {
         let ms = self.duration_ms()?;
         if ms == 0 {
-            return Err(self.impossible("must be greater than 0"));
+            return Err(self.invalid_argument("must be greater than 0"));
         }
         if u128::from(ms) > TIMEOUT_MAX.as_millis() {
             let longest = humantime::format_duration(TIMEOUT_MAX);
-            return Err(self.impossible(format!("must be at most {longest}")));
+            return Err(self.invalid_argument(format!("must be at most {longest}")));
         }
         Ok(ms)
     }
 }
 
 /// The parameters that an operation accepts, with their names in the query.
-pub(crate) fn accepted(operation: Operation) -> impl Iterator<Item = (ParamName, &'static str)> {
-    let accepted = PARAMETERS.iter().filter(move |p| p.of.contains(&operation));
-    accepted.map(|p| (p.name, p.text))
+pub(crate) fn accepted_by(operation: Operation) -> impl Iterator<Item = (ParamName, &'static str)> {
+    PARAMETERS
+        .iter()
+        .filter(move |spec| spec.operations.contains(&operation))
+        .map(|spec| (spec.name, spec.text))
 }
 
-fn valid(operation: Operation) -> Vec<&'static str> {
-    accepted(operation).map(|(_, text)| text).collect()
+fn valid_names(operation: Operation) -> Vec<&'static str> {
+    accepted_by(operation).map(|(_, text)| text).collect()
 }
 
-/// The valid name that the client probably meant. For names of one or two letters only a difference
-/// in case counts as a typo, because they are similar to too many other names.
-fn nearest(name: &str, operation: Operation) -> Option<&'static str> {
-    // A name this long is not a typo, and the cost of the comparison grows with the square of its
-    // length.
+/// Suggests the valid parameter closest to a misspelled name. For names of one or two letters, only
+/// a difference in case counts as a typo, because they resemble too many other names.
+fn closest_name(name: &str, operation: Operation) -> Option<&'static str> {
+    // A name this long is not a typo, and the edit distance has quadratic cost.
     if name.len() > 32 {
         return None;
     }
-    let plain = |text: &str| -> String {
+    let normalize = |text: &str| -> String {
         text.chars()
             .filter(|c| c.is_alphanumeric())
             .flat_map(char::to_lowercase)
             .collect()
     };
-    let meant = plain(name);
-    valid(operation)
+    let normalized = normalize(name);
+    valid_names(operation)
         .into_iter()
         .filter_map(|candidate| {
-            let target = plain(candidate);
-            let distance = strsim::osa_distance(&meant, &target);
+            let target = normalize(candidate);
+            let distance = strsim::osa_distance(&normalized, &target);
             let allowed = if target.len() < 3 {
                 0
             } else {

@@ -1,6 +1,6 @@
 use super::*;
 
-fn status(operation: Operation, query: &str) -> ProblemKind {
+fn rejection_kind(operation: Operation, query: &str) -> ProblemKind {
     Problem::from(parse(operation, Some(query)).unwrap_err()).kind()
 }
 
@@ -32,19 +32,22 @@ fn an_empty_query_has_the_defaults() {
 }
 
 #[test]
-fn a_get_takes_a_reservation_and_a_put_ends_it() {
+fn a_get_acquires_a_reservation_and_a_put_releases_it() {
     for (operation, before_write) in [(Operation::Get, true), (Operation::Put, false)] {
         let options = parse(operation, Some("reservation=7")).unwrap().options;
         assert_eq!(options.reservation, Some(7));
         assert_eq!(options.before_write, before_write);
     }
     for bad in ["reservation=", "reservation=-1", "reservation=4294967296"] {
-        assert_eq!(status(Operation::Get, bad), ProblemKind::BadParameter);
+        assert_eq!(
+            rejection_kind(Operation::Get, bad),
+            ProblemKind::BadParameter
+        );
     }
 }
 
 #[test]
-fn quorums() {
+fn quorum_values_are_validated() {
     let r = |value: &str| parse(Operation::Get, Some(&format!("r={value}"))).map(|p| p.options.r);
     assert_eq!(r("quorum"), Ok(Some(Quorum::Majority)));
     assert_eq!(r("Quorum"), Ok(Some(Quorum::Majority)));
@@ -54,7 +57,7 @@ fn quorums() {
     assert_eq!(r("%32"), Ok(Some(Quorum::Count(2))));
     for impossible in ["r=0", "r=00", "r=201", "r=256", "r=99999999999999999999999"] {
         assert_eq!(
-            status(Operation::Get, impossible),
+            rejection_kind(Operation::Get, impossible),
             ProblemKind::InvalidArgument,
             "{impossible}"
         );
@@ -63,18 +66,21 @@ fn quorums() {
         "r=", "r", "r=two", "r=-1", "r=+2", "r=%2B2", "r=1.0", "r=2%20", "r=%D9%A3",
     ] {
         assert_eq!(
-            status(Operation::Get, bad),
+            rejection_kind(Operation::Get, bad),
             ProblemKind::BadParameter,
             "{bad}"
         );
     }
-    assert_eq!(status(Operation::Put, "w=0"), ProblemKind::InvalidArgument);
+    assert_eq!(
+        rejection_kind(Operation::Put, "w=0"),
+        ProblemKind::InvalidArgument
+    );
     assert!(parse(Operation::Put, Some("pw=0&dw=0")).is_ok());
     assert!(parse(Operation::Get, Some("pr=0")).is_ok());
 }
 
 #[test]
-fn timeouts() {
+fn timeout_values_are_validated() {
     let ms = |value: &str| {
         parse(Operation::Get, Some(&format!("timeout={value}"))).map(|p| p.timeout_ms)
     };
@@ -87,7 +93,7 @@ fn timeouts() {
     for impossible in ["0s", "0", "301s", "5m1ns", "1h30m", "1000years"] {
         let query = format!("timeout={impossible}");
         assert_eq!(
-            status(Operation::Get, &query),
+            rejection_kind(Operation::Get, &query),
             ProblemKind::InvalidArgument,
             "{impossible}"
         );
@@ -103,7 +109,7 @@ fn timeouts() {
     ] {
         let query = format!("timeout={bad}");
         assert_eq!(
-            status(Operation::Get, &query),
+            rejection_kind(Operation::Get, &query),
             ProblemKind::BadParameter,
             "{bad}"
         );
@@ -111,7 +117,7 @@ fn timeouts() {
 }
 
 #[test]
-fn times_to_live() {
+fn ttl_values_are_validated() {
     let ttl =
         |value: &str| parse(Operation::Put, Some(&format!("ttl={value}"))).map(|p| p.lifetime);
     assert_eq!(ttl("1h"), Ok(Some(ExpirySpec::Ms(3_600_000))));
@@ -128,7 +134,7 @@ fn times_to_live() {
     for impossible in ["0", "0s", "999ms", "3651d"] {
         let query = format!("ttl={impossible}");
         assert_eq!(
-            status(Operation::Put, &query),
+            rejection_kind(Operation::Put, &query),
             ProblemKind::InvalidArgument,
             "{query}"
         );
@@ -136,7 +142,7 @@ fn times_to_live() {
     for bad in ["", "soon", "-1s", "None"] {
         let query = format!("ttl={bad}");
         assert_eq!(
-            status(Operation::Put, &query),
+            rejection_kind(Operation::Put, &query),
             ProblemKind::BadParameter,
             "{query}"
         );
@@ -184,7 +190,7 @@ fn invalid_booleans_are_rejected() {
         "return_body=TRUE",
     ] {
         assert_eq!(
-            status(Operation::Put, query),
+            rejection_kind(Operation::Put, query),
             ProblemKind::BadParameter,
             "{query}"
         );
@@ -244,10 +250,10 @@ fn messages_shorten_long_values() {
 }
 
 #[test]
-fn undecodable_queries() {
+fn undecodable_queries_are_rejected() {
     for query in ["r=%", "r=%f", "%ff=1", "r=%ff"] {
         assert_eq!(
-            status(Operation::Get, query),
+            rejection_kind(Operation::Get, query),
             ProblemKind::BadParameter,
             "{query}"
         );

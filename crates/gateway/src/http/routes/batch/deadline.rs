@@ -1,4 +1,4 @@
-//! The one deadline that all operations of a batch share.
+//! The deadline shared by all operations in a batch.
 
 use std::time::Duration;
 
@@ -9,15 +9,16 @@ use crate::http::gateway::{Gateway, ResponseMetadata};
 use crate::http::problem::Problem;
 use crate::http::request::params::Params;
 
-/// How long after the deadline the batch still waits for the backend, whose response names the
-/// cause. It must be shorter than the half second that the Python client waits.
+/// The grace period after the deadline in which the batch still waits for the backend, whose
+/// response reports the cause of the timeout. It must be shorter than the Python client's grace
+/// period of half a second.
 const GRACE: Duration = Duration::from_millis(200);
 
 /// No operation starts in the last 2% of the timeout. It would rarely finish, and "not applied" is
 /// more useful to the client than "outcome unknown".
-const LAST_PART: u32 = 50;
+const FINAL_FRACTION_DIVISOR: u32 = 50;
 
-/// The time that a batch has left. It passes only through [`Deadline::spend`], so the time that the
+/// The remaining time budget of a batch. Only [`Deadline::spend`] reduces it, so the time that the
 /// client takes to read results does not count.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadline {
@@ -42,12 +43,12 @@ impl Deadline {
     }
 
     /// Whether it is too late to begin an operation.
-    pub(super) fn is_near(self) -> bool {
-        self.left <= self.timeout / LAST_PART
+    pub(super) fn is_nearly_expired(self) -> bool {
+        self.left <= self.timeout / FINAL_FRACTION_DIVISOR
     }
 
-    /// Like [`Gateway::send_request`], within the time that is left. If the backend responds too
-    /// late, the outcome is unknown.
+    /// Like [`Gateway::send_request`], but limited to the remaining time. If the backend responds
+    /// too late, the outcome is unknown.
     pub(super) async fn send_request(
         self,
         gateway: &Gateway,
@@ -55,18 +56,18 @@ impl Deadline {
         params: &Params,
         request: Request,
     ) -> Result<(Response, ResponseMetadata), Problem> {
-        // With `degraded=one`, a get that times out needs time for a second attempt. A write
-        // that may have happened has none.
+        // With `degraded=one`, reserve time for retrying a get that times out. A write that may
+        // have been applied is not retried.
         let is_repeatable = params.degraded && !request.is_write();
         let attempts = if is_repeatable { 2 } else { 1 };
         let mut params = params.clone();
         params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
-        let unknown = QuorumTimeout::no_response(true, request.is_write());
+        let unknown_outcome = QuorumTimeout::no_response(true, request.is_write());
         let pending = gateway.send_request(parts, &params, request);
         let responded = tokio::time::timeout(self.left + GRACE, pending).await;
         responded.unwrap_or_else(|_| {
             Ok((
-                Response::QuorumTimeout(unknown),
+                Response::QuorumTimeout(unknown_outcome),
                 ResponseMetadata::default(),
             ))
         })

@@ -3,12 +3,12 @@
 //! Operations begin in order, in a sliding window. A slow operation takes one slot in the window,
 //! and the results of later ones wait for it in a reorder buffer.
 //!
-//! The size of a result is unknown until it arrives. So the window for operations that return
-//! values is the client's headroom, divided by a decaying maximum of the results' sizes. If the
-//! result of a get still does not fit, the batch drops it, and repeats the get later. The backend
-//! rejects reads whose values do not fit into its own memory, so a rejected get is repeated once.
+//! The size of a result is unknown until it arrives, so the window for operations that return
+//! values is the client's memory headroom divided by a decaying maximum of the result sizes. If the
+//! result of a get still does not fit, the batch drops it and retries the get later. The backend
+//! rejects reads whose values do not fit into its own memory, so a rejected get is retried once.
 //!
-//! *Invariant:* read-ahead uses only the headroom. The rest of the memory stays free for the result
+//! *Invariant:* read-ahead uses only the headroom. The remaining memory is kept free for the result
 //! that the client reads next, and for its other requests.
 
 use std::collections::BTreeMap;
@@ -30,15 +30,15 @@ use crate::http::response::siblings::SegmentedBody;
 use crate::shared::resource_pool::ResourcePermit;
 use crate::shared::run_queue;
 
-/// How many operations of one batch run at the same time. With fewer, 1,000 writes to a distant
+/// The maximum number of concurrent operations per batch. With fewer, 1,000 writes to a distant
 /// region would take most of the default timeout.
 const RUNNING_MAX: usize = 64;
 
-/// This many batches of one client fit into its share of the backend's requests.
+/// The number of concurrent batches that fit within a client's limit on backend requests.
 const BATCHES_PER_CLIENT: usize = 4;
 
-/// Each smaller result lowers the expected size by itself divided by this number. So the window
-/// doubles within 11 small results after a large one, or after a rejection.
+/// Each smaller result reduces the expected result size by `1 / DECAY_DIVISOR`. After a large
+/// result or a rejection, the window therefore doubles within 11 small results.
 const DECAY_DIVISOR: usize = 16;
 
 /// State shared by all operations in a batch.
@@ -47,8 +47,8 @@ pub(super) struct BatchContext {
     pub(super) parts: Parts,
     pub(super) params: Params,
     pub(super) memory: ResponseMemory,
-    /// The memory of the operations.
-    pub(super) _share: ResourcePermit,
+    /// Reserves the memory that the parsed operations occupy.
+    pub(super) _permit: ResourcePermit,
 }
 
 /// An operation that has no result yet.
@@ -56,24 +56,24 @@ struct PendingOperation {
     index: usize,
     operation: Operation,
     request: Request,
-    /// Whether the backend has rejected it as overloaded.
+    /// Whether the backend has already rejected this operation once because of overload.
     was_rejected: bool,
 }
 
 /// How an operation has ended.
 enum OperationOutcome {
-    /// The result has its memory, until the client has read it.
+    /// The result, with memory reserved until the client has read it.
     Done(SegmentedBody, MemoryGuard),
     /// The result of this get did not fit into memory.
     Deferred(PendingOperation),
 }
 
-/// The end of an operation.
+/// The value that an operation's task returns.
 struct OperationCompletion {
     index: usize,
-    /// The size of its result, if that may contain values.
+    /// The size of the result, if it may contain values.
     result_bytes: Option<usize>,
-    ended: OperationOutcome,
+    outcome: OperationOutcome,
 }
 
 /// A batch in progress. Dropping it cancels the running operations.
@@ -81,7 +81,8 @@ pub(super) struct BatchExecution {
     batch: Arc<BatchContext>,
     deadline: Deadline,
     waiting: BTreeMap<usize, PendingOperation>,
-    /// Each operation has a task. So its result takes its memory even if the client reads nothing.
+    /// One task per operation, so that a result is charged to the client's memory even if the
+    /// client is not reading.
     running: JoinSet<OperationCompletion>,
     done: BTreeMap<usize, (SegmentedBody, MemoryGuard)>,
     /// The index of the result that the client reads next.
@@ -95,17 +96,19 @@ impl BatchExecution {
         batch: BatchContext,
         operations: Vec<(Operation, Request)>,
     ) -> BatchExecution {
-        let steps = operations.into_iter().enumerate();
-        let steps = steps.map(|(index, (operation, request))| PendingOperation {
-            index,
-            operation,
-            request,
-            was_rejected: false,
-        });
+        let numbered = operations
+            .into_iter()
+            .enumerate()
+            .map(|(index, (operation, request))| PendingOperation {
+                index,
+                operation,
+                request,
+                was_rejected: false,
+            });
         BatchExecution {
             deadline: Deadline::new(&batch.params),
             batch: Arc::new(batch),
-            waiting: steps.map(|step| (step.index, step)).collect(),
+            waiting: numbered.map(|pending| (pending.index, pending)).collect(),
             running: JoinSet::new(),
             done: BTreeMap::new(),
             next: 0,
@@ -115,56 +118,61 @@ impl BatchExecution {
 
     /// Whether any result may contain values.
     pub(super) fn has_values(&self) -> bool {
-        let mut steps = self.waiting.values();
-        steps.any(|step| self.batch.returns_values(step.operation))
+        self.waiting
+            .values()
+            .any(|pending| self.batch.returns_values(pending.operation))
     }
 
-    /// The next result with its memory. `None` after the last one. Operations begin, and the time
-    /// of the batch passes, only during this call.
+    /// Returns the next result with its memory reservation, or `None` after the last one.
+    /// Operations start, and the deadline advances, only during this call.
     pub(super) async fn next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
         loop {
-            let began = Instant::now();
-            while let Some(report) = self.running.try_join_next() {
-                self.record(report);
+            let started = Instant::now();
+            while let Some(completion) = self.running.try_join_next() {
+                self.record_completion(completion);
             }
             self.begin_operations();
             if let Some(result) = self.take_next() {
-                self.deadline.spend(began.elapsed());
+                self.deadline.spend(started.elapsed());
                 self.next += 1;
                 return Some(result);
             }
-            let report = self.running.join_next().await?;
-            self.record(report);
-            self.deadline.spend(began.elapsed());
+            let completion = self.running.join_next().await?;
+            self.record_completion(completion);
+            self.deadline.spend(started.elapsed());
         }
     }
 
-    fn record(&mut self, report: Result<OperationCompletion, JoinError>) {
-        let report = report.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        if let Some(bytes) = report.result_bytes {
+    fn record_completion(&mut self, completion: Result<OperationCompletion, JoinError>) {
+        let completion = completion.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        if let Some(bytes) = completion.result_bytes {
             let peak = self.peak_bytes.unwrap_or(0);
             self.peak_bytes = Some(bytes.max(peak - peak / DECAY_DIVISOR));
         }
-        match report.ended {
+        match completion.outcome {
             OperationOutcome::Done(result, memory) => {
-                _ = self.done.insert(report.index, (result, memory))
+                _ = self.done.insert(completion.index, (result, memory))
             }
-            OperationOutcome::Deferred(step) => _ = self.waiting.insert(report.index, step),
+            OperationOutcome::Deferred(pending) => {
+                _ = self.waiting.insert(completion.index, pending)
+            }
         }
     }
 
-    /// Fills the window.
+    /// Starts waiting operations until the window is full.
     fn begin_operations(&mut self) {
-        let (batch, limits) = (&self.batch, &self.batch.gateway.limits);
+        let batch = &self.batch;
+        let limits = &self.batch.gateway.limits;
         let concurrency_max =
             (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX);
         let result_bytes = self.peak_bytes.unwrap_or(limits.value_bytes_max);
-        while !self.deadline.is_near()
+        while !self.deadline.is_nearly_expired()
             && self.running.len() < concurrency_max
             && let Some(first) = self.waiting.first_entry()
         {
             let is_read_ahead = *first.key() != self.next;
-            // The next result does not wait for memory, unless the running operations may have it.
+            // The operation whose result is due next waits for memory only if it was rejected and
+            // running operations may be holding that memory.
             let may_wait = is_read_ahead || (first.get().was_rejected && !self.running.is_empty());
             if may_wait
                 && batch.returns_values(first.get().operation)
@@ -177,9 +185,9 @@ impl BatchExecution {
         }
     }
 
-    /// The next result, if it is known.
+    /// Takes the next result if it is ready, or fails its operation if it is too late to start it.
     fn take_next(&mut self) -> Option<(SegmentedBody, MemoryGuard)> {
-        if !self.deadline.is_near() || self.waiting.remove(&self.next).is_none() {
+        if !self.deadline.is_nearly_expired() || self.waiting.remove(&self.next).is_none() {
             return self.done.remove(&self.next);
         }
         let problem = Problem::new(
@@ -188,9 +196,9 @@ impl BatchExecution {
         );
         let writer = ResultWriter {
             index: self.next,
-            extras: ResponseMetadata::default(),
+            metadata: ResponseMetadata::default(),
         };
-        Some((writer.problem(&problem).1, MemoryGuard::default()))
+        Some((writer.render_problem(&problem).1, MemoryGuard::default()))
     }
 }
 
@@ -199,53 +207,57 @@ impl BatchContext {
         operation == Operation::Get || self.params.options.return_body
     }
 
-    /// Executes an operation. `is_read_ahead` says that the client reads other results first.
+    /// Executes an operation. `is_read_ahead` is true if the client must read earlier results
+    /// first.
     async fn run(
         self: Arc<Self>,
-        step: PendingOperation,
+        pending: PendingOperation,
         deadline: Deadline,
         is_read_ahead: bool,
     ) -> OperationCompletion {
-        let (index, operation) = (step.index, step.operation);
-        let repeatable = (operation == Operation::Get).then(|| PendingOperation {
-            request: step.request.clone(),
-            ..step
+        let index = pending.index;
+        let operation = pending.operation;
+        let retryable = (operation == Operation::Get).then(|| PendingOperation {
+            request: pending.request.clone(),
+            ..pending
         });
-        let pending = deadline.send_request(&self.gateway, &self.parts, &self.params, step.request);
-        let (response, extras) = match pending.await {
-            Ok((response, extras)) => (Ok(response), extras),
+        let sending =
+            deadline.send_request(&self.gateway, &self.parts, &self.params, pending.request);
+        let (response, metadata) = match sending.await {
+            Ok((response, metadata)) => (Ok(response), metadata),
             Err(problem) => (Err(problem), ResponseMetadata::default()),
         };
         let is_rejected = matches!(response, Ok(Response::Rejected(Rejection::Overloaded)));
-        let repeatable = match repeatable {
-            Some(step) if is_rejected && !step.was_rejected => {
+        let retryable = match retryable {
+            Some(pending) if is_rejected && !pending.was_rejected => {
                 return OperationCompletion {
                     index,
                     result_bytes: Some(self.gateway.limits.value_bytes_max),
-                    ended: OperationOutcome::Deferred(PendingOperation {
+                    outcome: OperationOutcome::Deferred(PendingOperation {
                         was_rejected: true,
-                        ..step
+                        ..pending
                     }),
                 };
             }
-            other => other.filter(|_| is_read_ahead),
+            retry if is_read_ahead => retry,
+            _ => None,
         };
-        let writer = ResultWriter { index, extras };
-        let result = writer.result(operation, response);
-        let bytes = result.bytes();
-        let ended = if let Some(step) = repeatable {
+        let writer = ResultWriter { index, metadata };
+        let result = writer.render_result(operation, response);
+        let bytes = result.size_bytes();
+        let outcome = if let Some(pending) = retryable {
             match self.memory.reserve_headroom(bytes) {
                 Some(memory) => OperationOutcome::Done(result.document, memory),
-                None => OperationOutcome::Deferred(step),
+                None => OperationOutcome::Deferred(pending),
             }
         } else {
-            let (document, memory) = writer.within_memory(operation, result, &self.memory);
+            let (document, memory) = writer.reserve_or_drop_body(operation, result, &self.memory);
             OperationOutcome::Done(document, memory)
         };
         OperationCompletion {
             index,
             result_bytes: self.returns_values(operation).then_some(bytes),
-            ended,
+            outcome,
         }
     }
 }

@@ -11,14 +11,14 @@
 //!              {"status": 422, "error": {"type": "urn:quorate:problem:invalid-argument", …}}]}
 //! ```
 //!
-//! Each operation succeeds or fails alone. The gateway rejects the whole batch only if it is
-//! malformed, before any operation has begun. With `"atomic": true`, all operations are one write
-//! of the backend, and succeed or fail together. Their keys must be of one group. A failure is then
-//! the response to the whole request, as for a single write.
+//! Each operation succeeds or fails independently. The gateway rejects the whole batch only if it
+//! is malformed, before any operation has started. With `"atomic": true`, the operations form a
+//! single backend write, and succeed or fail together. Their keys must belong to one group, and a
+//! failure is returned for the whole request, as for a single write.
 //!
-//! The results are streamed in the order of the operations, and all operations share one deadline.
-//! If the client disconnects, the remaining operations are not executed. A batch without any values
-//! in its results is executed before the response begins.
+//! Results are streamed in operation order, and all operations share one deadline. If the client
+//! disconnects, the remaining operations are not executed. A batch whose results contain no values
+//! is executed completely before the response begins.
 
 mod deadline;
 mod execution;
@@ -36,7 +36,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::{Options, Request, Response, Write};
 use serde_json::Value as Json;
 
-use crate::http::gateway::{Gateway, QuotaChargedMarker, discard};
+use crate::http::gateway::{Gateway, QuotaChargedMarker, discard_body};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::{headers, json_body};
@@ -54,50 +54,55 @@ pub(crate) async fn respond(
     parts: &Parts,
     body: Body,
 ) -> Result<HttpResponse, Problem> {
-    let params = match params_of(parts) {
+    let params = match parse_params(parts) {
         Ok(params) => params,
         Err(problem) => {
-            discard(&parts.headers, body);
+            discard_body(&parts.headers, body);
             return Err(problem);
         }
     };
-    let (document, share) = gateway.read(parts, body).await?;
+    let (document, permit) = gateway.read_body(parts, body).await?;
     headers::require_json(&parts.headers)?;
     let options = params.options;
     let parsed = json_body::parse(document, move |document| parse(document, options)).await?;
     let (operations, is_atomic) = parsed;
     gateway.charge_requests(operations.len().saturating_sub(1))?;
     if is_atomic {
-        return together(gateway, parts, &params, operations).await;
+        return execute_atomic(gateway, parts, &params, operations).await;
     }
     let batch = BatchContext {
         gateway: gateway.clone(),
         parts: parts.clone(),
         params,
         memory: gateway.response_memory(parts),
-        _share: share,
+        _permit: permit,
     };
     let execution = BatchExecution::new(batch, operations);
     let has_values = execution.has_values();
     let results = stream::unfold(execution, |mut execution| async {
         Some((execution.next().await?, execution))
+    })
+    .flat_map(|(document, memory)| {
+        stream::iter(
+            document
+                .into_bytes()
+                .map(move |bytes| memory.attach_to(bytes)),
+        )
     });
-    let results = results.flat_map(|(document, memory)| {
-        stream::iter(document.into_bytes().map(move |bytes| memory.keep(bytes)))
-    });
-    let text = |text: &'static str| stream::iter([Bytes::from_static(text.as_bytes())]);
-    let whole = text("{\"results\":[").chain(results).chain(text("\n]}\n"));
+    let chunks = stream::iter([Bytes::from_static(b"{\"results\":[")])
+        .chain(results)
+        .chain(stream::iter([Bytes::from_static(b"\n]}\n")]));
     Ok(if has_values {
-        json_response(whole)
+        json_response(chunks)
     } else {
-        // The results are small. All writes are executed before the client sees a status, because
-        // some clients close the connection then.
-        json_response(stream::iter(whole.collect::<Vec<Bytes>>().await))
+        // The results are small, so execute all writes before sending the status. Some clients
+        // close the connection as soon as they receive it.
+        json_response(stream::iter(chunks.collect::<Vec<Bytes>>().await))
     })
 }
 
 /// Executes writes that succeed or fail together.
-async fn together(
+async fn execute_atomic(
     gateway: &Gateway,
     parts: &Parts,
     params: &Params,
@@ -118,7 +123,7 @@ async fn together(
     // If the keys are in several groups, the node rejects the write.
     let write = Request::Write(Write { keys, options });
     let pending = Deadline::new(params).send_request(gateway, parts, params, write);
-    let (response, mut extras) = pending.await?;
+    let (response, mut metadata) = pending.await?;
     let responses = match response {
         Response::Keys(responses) => responses,
         failure => {
@@ -127,7 +132,7 @@ async fn together(
             } else {
                 Operation::Put
             };
-            return extras.attach(Err(render::failure(operation, failure)));
+            return metadata.attach(Err(render::failure_to_problem(operation, failure)));
         }
     };
     let memory = gateway.response_memory(parts);
@@ -135,36 +140,40 @@ async fn together(
     for (index, (operation, response)) in operations.into_iter().zip(responses).enumerate() {
         let writer = ResultWriter {
             index,
-            extras: std::mem::take(&mut extras),
+            metadata: std::mem::take(&mut metadata),
         };
-        let result = writer.result(operation, Ok(response.into()));
-        let (result, held) = writer.within_memory(operation, result, &memory);
-        // The explanation is that of the whole batch, and only the first result has it.
-        extras.is_degraded = writer.extras.is_degraded;
-        extras.token = writer.extras.token;
-        body.extend(result.into_bytes().map(|bytes| held.keep(bytes)));
+        let result = writer.render_result(operation, Ok(response.into()));
+        let (result, reservation) = writer.reserve_or_drop_body(operation, result, &memory);
+        // The explanation covers the whole batch, so only the first result includes it.
+        metadata.is_degraded = writer.metadata.is_degraded;
+        metadata.token = writer.metadata.token;
+        body.extend(
+            result
+                .into_bytes()
+                .map(|bytes| reservation.attach_to(bytes)),
+        );
     }
     body.push(Bytes::from_static(b"\n]}\n"));
     let mut response = json_response(stream::iter(body));
-    fencing::attach(&mut response, extras.token);
+    fencing::attach(&mut response, metadata.token);
     Ok(response)
 }
 
-/// A response with these parts. They have reserved their memory.
-fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
-    let body = Body::from_stream(parts.map(Ok::<_, Infallible>));
+/// Builds a streaming JSON response from chunks whose memory is already reserved.
+fn json_response(chunks: impl Stream<Item = Bytes> + Send + 'static) -> HttpResponse {
+    let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
     let mut response = render::ok(render::JSON, body);
     response.extensions_mut().insert(QuotaChargedMarker);
     response
 }
 
-/// Reads the options, which apply to all operations.
-fn params_of(parts: &Parts) -> Result<Params, Problem> {
+/// Parses the query parameters, which apply to all operations.
+fn parse_params(parts: &Parts) -> Result<Params, Problem> {
     Ok(params::parse(Operation::Batch, parts.uri.query())?)
 }
 
-/// Parses a batch. Also returns whether its operations must succeed or fail together. If an
-/// operation is malformed, the problem names its index.
+/// Parses a batch into its operations and its `atomic` flag. If an operation is malformed, the
+/// problem includes its index.
 fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>, bool), Problem> {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -173,26 +182,29 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
         #[serde(default)]
         atomic: bool,
     }
-    let json = json_body::object(document, r#"{"ops": [...]}"#)?;
-    let sent: RawBatch = serde_json::from_value(json).map_err(|error| {
+    let json = json_body::parse_object(document, r#"{"ops": [...]}"#)?;
+    let batch: RawBatch = serde_json::from_value(json).map_err(|error| {
         let detail = format!("invalid batch: {error}; expected {{\"ops\": [...]}}.");
         Problem::malformed(detail)
     })?;
-    if sent.ops.len() > OPERATIONS_MAX {
+    if batch.ops.len() > OPERATIONS_MAX {
         let detail = format!("batch too large (limit {OPERATIONS_MAX} operations).");
         return Err(
             Problem::new(ProblemKind::InvalidArgument, detail).with("limit", OPERATIONS_MAX)
         );
     }
-    let operations = sent.ops.into_iter().enumerate().map(|(index, sent)| {
-        let read = operation::read(sent, options);
-        read.map_err(|problem| {
-            problem
-                .within(&format!("ops[{index}]"))
-                .with("index", index)
+    let operations: Vec<_> = batch
+        .ops
+        .into_iter()
+        .enumerate()
+        .map(|(index, json)| {
+            operation::parse_operation(json, options).map_err(|problem| {
+                problem
+                    .prefix_detail(&format!("ops[{index}]"))
+                    .with("index", index)
+            })
         })
-    });
-    let operations: Vec<_> = operations.collect::<Result<_, _>>()?;
+        .collect::<Result<_, _>>()?;
     let mut indexes = HashMap::new();
     for (index, (_, request)) in operations.iter().enumerate() {
         if let Some(first) = indexes.insert(request.target(), index) {
@@ -204,5 +216,5 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
         }
     }
     operation::check_options(&operations, &options)?;
-    Ok((operations, sent.atomic))
+    Ok((operations, batch.atomic))
 }

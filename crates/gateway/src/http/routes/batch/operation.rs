@@ -1,4 +1,4 @@
-//! Reads one operation of a batch. Each member has the same name as in single requests and their
+//! Parses one operation of a batch. Its fields have the same names as in standalone requests and
 //! responses.
 
 use std::collections::BTreeMap;
@@ -59,14 +59,17 @@ struct RawChange {
     ttl_if_new: Option<Json>,
     if_match: Option<String>,
     if_none_match: Option<String>,
-    /// The same as in the body of `POST /v1/buckets/B/crdt/K`.
+    /// The CRDT operation, with the same fields as the body of `POST /v1/buckets/B/crdt/K`.
     #[serde(flatten)]
     change: Map<String, Json>,
 }
 
-/// Reads an operation, and checks everything that can be checked without the backend.
-pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request), Problem> {
-    let Json::Object(mut members) = sent else {
+/// Parses an operation, and validates everything that does not require the backend.
+pub(crate) fn parse_operation(
+    json: Json,
+    options: Options,
+) -> Result<(Operation, Request), Problem> {
+    let Json::Object(mut members) = json else {
         return Err(Problem::malformed(
             "invalid operation: expected a JSON object.",
         ));
@@ -74,14 +77,20 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
     let op = members.remove("op").unwrap_or_default();
     let (operation, write) = match op.as_str().unwrap_or_default() {
         "get" => {
-            let RawGet { bucket, key } = parse(members)?;
-            key_path::check(&bucket, &key)?;
+            let RawGet { bucket, key } = deserialize_fields(members)?;
+            key_path::check_lengths(&bucket, &key)?;
             let get = Get::new(bucket, key, options);
             return Ok((Operation::Get, Request::Get(get)));
         }
-        "put" => (Operation::Put, put(parse(members)?)?),
-        "delete" => (Operation::Delete, delete(parse(members)?)?),
-        "change" => (Operation::Change, change(parse(members)?)?),
+        "put" => (Operation::Put, build_put(deserialize_fields(members)?)?),
+        "delete" => (
+            Operation::Delete,
+            build_delete(deserialize_fields(members)?)?,
+        ),
+        "change" => (
+            Operation::Change,
+            build_change(deserialize_fields(members)?)?,
+        ),
         _ => {
             return Err(Problem::malformed(format!(
                 "invalid 'op' {}: expected get, put, delete or change.",
@@ -89,7 +98,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
             )));
         }
     };
-    key_path::check(&write.bucket, &write.key)?;
+    key_path::check_lengths(&write.bucket, &write.key)?;
     inputs::check_context(&write)?;
     let write = Write {
         keys: vec![write],
@@ -98,7 +107,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
     Ok((operation, Request::Write(write)))
 }
 
-/// Rejects a parameter that no operation of a batch uses. An empty batch takes all parameters.
+/// Rejects a parameter that no operation in the batch uses. An empty batch accepts all parameters.
 pub(crate) fn check_options(
     operations: &[(Operation, Request)],
     options: &Options,
@@ -106,69 +115,72 @@ pub(crate) fn check_options(
     if operations.is_empty() {
         return Ok(());
     }
-    let has = |wanted: &[Operation]| operations.iter().any(|(op, _)| wanted.contains(op));
-    let has_values = has(&[Operation::Put, Operation::Change]);
-    let writes = has_values || has(&[Operation::Delete]);
+    let contains_any = |wanted: &[Operation]| operations.iter().any(|(op, _)| wanted.contains(op));
+    let has_values = contains_any(&[Operation::Put, Operation::Change]);
+    let has_writes = has_values || contains_any(&[Operation::Delete]);
     for (name, is_unused) in [
-        ("w", options.w.is_some() && !writes),
-        ("pw", options.pw.is_some() && !writes),
-        ("dw", options.dw.is_some() && !writes),
+        ("w", options.w.is_some() && !has_writes),
+        ("pw", options.pw.is_some() && !has_writes),
+        ("dw", options.dw.is_some() && !has_writes),
         ("return_body", options.return_body && !has_values),
     ] {
         if is_unused {
-            let why = "not used by any operation in this batch";
-            return Err(ParamError::NoEffect { name, why });
+            let reason = "not used by any operation in this batch";
+            return Err(ParamError::NoEffect { name, why: reason });
         }
     }
-    let reads = |(_, request): &(Operation, Request)| match request {
-        Request::Write(write) => write.keys.iter().any(inputs::begins_with_read),
-        _ => true,
-    };
-    inputs::check_read_quorums(options, || operations.iter().any(reads))
+    inputs::check_read_quorums(options, || {
+        operations.iter().any(|(_, request)| match request {
+            Request::Write(write) => write.keys.iter().any(inputs::begins_with_read),
+            _ => true,
+        })
+    })
 }
 
-fn put(sent: RawPut) -> Result<KeyWrite, Problem> {
+fn build_put(raw: RawPut) -> Result<KeyWrite, Problem> {
     let new = NewValue {
         value: Value {
-            data: data(sent.value, sent.value_base64)?,
-            content_type: sent.content_type,
-            meta: sent.meta.into_iter().collect(),
+            data: decode_value(raw.value, raw.value_base64)?,
+            content_type: raw.content_type,
+            meta: raw.meta.into_iter().collect(),
         },
-        lifetime: lifetime(sent.ttl, sent.ttl_if_new)?,
+        lifetime: parse_expiry(raw.ttl, raw.ttl_if_new)?,
     };
     let write = KeyWrite {
-        context: context(sent.context)?,
-        ..KeyWrite::new(sent.bucket, sent.key, Action::Put(vec![new]))
+        context: decode_optional_context(raw.context)?,
+        ..KeyWrite::new(raw.bucket, raw.key, Action::Put(vec![new]))
     };
-    conditional(write, sent.if_match, sent.if_none_match)
+    with_condition(write, raw.if_match, raw.if_none_match)
 }
 
-fn delete(sent: RawDelete) -> Result<KeyWrite, Problem> {
+fn build_delete(raw: RawDelete) -> Result<KeyWrite, Problem> {
     let write = KeyWrite {
-        context: context(sent.context)?,
-        ..KeyWrite::new(sent.bucket, sent.key, Action::Delete)
+        context: decode_optional_context(raw.context)?,
+        ..KeyWrite::new(raw.bucket, raw.key, Action::Delete)
     };
-    conditional(write, sent.if_match, None)
+    with_condition(write, raw.if_match, None)
 }
 
-fn change(sent: RawChange) -> Result<KeyWrite, Problem> {
-    let lifetime = lifetime(sent.ttl, sent.ttl_if_new)?;
-    let (change, context) = crdt::change(&Json::Object(sent.change), lifetime)?;
+fn build_change(raw: RawChange) -> Result<KeyWrite, Problem> {
+    let expiry = parse_expiry(raw.ttl, raw.ttl_if_new)?;
+    let (change, context) = crdt::change_from_json(&Json::Object(raw.change), expiry)?;
     let write = KeyWrite {
         context,
-        ..KeyWrite::new(sent.bucket, sent.key, Action::Change(change))
+        ..KeyWrite::new(raw.bucket, raw.key, Action::Change(change))
     };
-    conditional(write, sent.if_match, sent.if_none_match)
+    with_condition(write, raw.if_match, raw.if_none_match)
 }
 
 /// Adds the condition to a write.
-fn conditional(
+fn with_condition(
     write: KeyWrite,
     if_match: Option<String>,
     if_none_match: Option<String>,
 ) -> Result<KeyWrite, Problem> {
-    let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
-    let (condition, context) = conditions::of_members(if_match, if_none_match, write.context)?;
+    let if_match = if_match.as_deref();
+    let if_none_match = if_none_match.as_deref();
+    let (condition, context) =
+        conditions::from_batch_fields(if_match, if_none_match, write.context)?;
     Ok(KeyWrite {
         context,
         condition,
@@ -176,33 +188,39 @@ fn conditional(
     })
 }
 
-fn context(sent: Option<String>) -> Result<Option<Bytes>, Problem> {
-    sent.as_deref().map(headers::decode_context).transpose()
+fn decode_optional_context(raw: Option<String>) -> Result<Option<Bytes>, Problem> {
+    raw.as_deref()
+        .map(headers::decode_context_field)
+        .transpose()
 }
 
-/// Reads the members of an operation. The problem names the member that is wrong.
-fn parse<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> {
+/// Deserialises an operation's fields. On failure, the problem names the invalid field.
+fn deserialize_fields<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> {
     serde_path_to_error::deserialize(Json::Object(members)).map_err(|error| {
-        let at = match error.path().to_string() {
+        let location = match error.path().to_string() {
             // The error itself names a member that is unknown or missing.
             path if path == "." => String::new(),
             path => format!("{path}: "),
         };
-        Problem::malformed(format!("{at}{}.", error.inner()))
+        Problem::malformed(format!("{location}{}.", error.inner()))
     })
 }
 
-/// Reads a time to live: a text as in a query, or a number of seconds.
-fn lifetime(ttl: Option<Json>, ttl_if_new: Option<Json>) -> Result<Option<ExpirySpec>, ParamError> {
-    let text = |sent: Json| match sent {
+/// Parses a time to live, given as a duration string (as in a query) or a number of seconds.
+fn parse_expiry(
+    ttl: Option<Json>,
+    ttl_if_new: Option<Json>,
+) -> Result<Option<ExpirySpec>, ParamError> {
+    let text = |raw: Json| match raw {
         Json::String(text) => text,
         other => other.to_string(),
     };
-    let (ttl, ttl_if_new) = (ttl.map(text), ttl_if_new.map(text));
-    params::lifetime(ttl.as_deref(), ttl_if_new.as_deref())
+    let ttl = ttl.map(text);
+    let ttl_if_new = ttl_if_new.map(text);
+    params::parse_expiry(ttl.as_deref(), ttl_if_new.as_deref())
 }
 
-fn data(value: Option<String>, value_base64: Option<String>) -> Result<Bytes, Problem> {
+fn decode_value(value: Option<String>, value_base64: Option<String>) -> Result<Bytes, Problem> {
     match (value, value_base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(text)) => match STANDARD.decode(text) {

@@ -1,4 +1,4 @@
-//! Writes the result of one operation of a batch.
+//! Serialises the result of one batch operation.
 
 use axum::http::StatusCode;
 use quorate_protocol::{KeyContent, KeyResponse, Response};
@@ -13,107 +13,112 @@ use crate::http::response::siblings::{self, SegmentedBody};
 use crate::http::response::{crdt, explain, render};
 use crate::http::tags::NO_VALUE;
 
-/// The place of a result in the response, and what came with the response.
+/// Serialises one result, given its index in the batch and its response metadata.
 pub(crate) struct ResultWriter {
     pub(crate) index: usize,
-    pub(crate) extras: ResponseMetadata,
+    pub(crate) metadata: ResponseMetadata,
 }
 
-/// The result of an operation, before it has memory.
+/// A serialised result for which no memory has been reserved yet.
 pub(crate) struct OperationResult {
     status: StatusCode,
     pub(crate) document: SegmentedBody,
 }
 
 impl OperationResult {
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         usize::try_from(self.document.length()).unwrap_or(usize::MAX)
     }
 }
 
 impl ResultWriter {
-    /// The result of an operation, whether it has succeeded or not.
-    pub(crate) fn result(
+    /// Renders the result of a successful or failed operation.
+    pub(crate) fn render_result(
         &self,
         operation: Operation,
         response: Result<Response, Problem>,
     ) -> OperationResult {
         let (status, document) = response
-            .and_then(|response| self.response(operation, response))
-            .unwrap_or_else(|problem| self.problem(&problem));
+            .and_then(|response| self.render_response(operation, response))
+            .unwrap_or_else(|problem| self.render_problem(&problem));
         OperationResult { status, document }
     }
 
-    /// Reserves the memory that a result takes until the client has read it. Without enough memory,
-    /// a get fails, and the result of a write is only its status.
-    pub(crate) fn within_memory(
+    /// Reserves memory for a result until the client has read it. If memory is exhausted, a get
+    /// fails, and a write returns only its status.
+    pub(crate) fn reserve_or_drop_body(
         &self,
         operation: Operation,
         result: OperationResult,
         memory: &ResponseMemory,
     ) -> (SegmentedBody, MemoryGuard) {
-        let (_, document) = match memory.reserve(result.bytes()) {
+        let (_, document) = match memory.reserve(result.size_bytes()) {
             Ok(memory) => return (result.document, memory),
-            Err(problem) if operation == Operation::Get => self.problem(&problem),
-            Err(_) => self.members(status_without_body(result.status), &json!({})),
+            Err(problem) if operation == Operation::Get => self.render_problem(&problem),
+            Err(_) => self.render_members(status_without_body(result.status), &json!({})),
         };
         (document, MemoryGuard::default())
     }
 
-    /// The result for the backend's response.
-    fn response(
+    /// Renders a backend response, or returns the problem that it represents.
+    fn render_response(
         &self,
         operation: Operation,
         response: Response,
     ) -> Result<(StatusCode, SegmentedBody), Problem> {
-        let response = render::of_key(operation, response)?;
-        let status = render::status_of(operation, &response);
+        let response = render::key_result(operation, response)?;
+        let status = render::http_status(operation, &response);
         Ok(match response {
             KeyResponse::Written { context } if !context.is_empty() => {
                 let context = headers::encode_context(&context);
-                self.members(status, &json!({ "context": context }))
+                self.render_members(status, &json!({ "context": context }))
             }
             KeyResponse::Written { .. } | KeyResponse::Absent | KeyResponse::Replies(_) => {
-                self.members(status, &json!({}))
+                self.render_members(status, &json!({}))
             }
             KeyResponse::Found(KeyContent::Values { siblings, context }) => {
-                let opening = self.opening(status) + ",";
+                let opening = self.render_prefix(status) + ",";
                 (status, siblings::json(&opening, siblings, &context, None))
             }
-            KeyResponse::Found(KeyContent::Crdt(crdt)) => self.members(status, &crdt::show(&crdt)?),
+            KeyResponse::Found(KeyContent::Crdt(crdt)) => {
+                self.render_members(status, &crdt::to_document(&crdt)?)
+            }
         })
     }
 
     /// The result of an operation that failed.
-    pub(crate) fn problem(&self, problem: &Problem) -> (StatusCode, SegmentedBody) {
+    pub(crate) fn render_problem(&self, problem: &Problem) -> (StatusCode, SegmentedBody) {
         let mut members = json!({ "error": problem });
-        if problem.is_absent() {
+        if problem.is_key_not_found() {
             members["context"] = NO_VALUE.into();
         }
-        self.members(problem.status(), &members)
+        self.render_members(problem.status(), &members)
     }
 
-    /// A result with these members, which are an object.
-    fn members(&self, status: StatusCode, members: &Json) -> (StatusCode, SegmentedBody) {
-        let (opening, members) = (self.opening(status), members.to_string());
+    /// Renders a result from its status and a JSON object with further members.
+    fn render_members(&self, status: StatusCode, members: &Json) -> (StatusCode, SegmentedBody) {
+        let opening = self.render_prefix(status);
+        let members = members.to_string();
         let separator = if members == "{}" { "" } else { "," };
         let text = format!("{opening}{separator}{}", &members[1..]);
-        (status, SegmentedBody::of_json(text))
+        (status, SegmentedBody::from_json(text))
     }
 
-    /// The beginning of the result: its status, and what the response to a single request has in
-    /// headers.
-    fn opening(&self, status: StatusCode) -> String {
+    /// Renders the start of a result: its status, and the metadata that a standalone response
+    /// carries in headers.
+    fn render_prefix(&self, status: StatusCode) -> String {
         let separator = if self.index == 0 { "" } else { "," };
         let mut text = format!("{separator}\n{{\"status\":{}", status.as_u16());
-        if self.extras.is_degraded {
+        if self.metadata.is_degraded {
             text.push_str(r#","degraded":"one""#);
         }
-        if let Some(token) = self.extras.token.filter(|_| status.is_success()) {
+        if status.is_success()
+            && let Some(token) = self.metadata.token
+        {
             text.push_str(&format!(r#","fencing_token":{token}"#));
         }
-        if let Some(explanation) = &self.extras.explanation {
-            text.push_str(&format!(r#","explain":{}"#, explain::member(explanation)));
+        if let Some(explanation) = &self.metadata.explanation {
+            text.push_str(&format!(r#","explain":{}"#, explain::to_json(explanation)));
         }
         text
     }

@@ -1,4 +1,4 @@
-//! The hedge of a read: a message to one more replica, because another one is overdue.
+//! The hedging state of a read, which queries one more replica when another is overdue.
 
 use super::{ReadReply, ReadState, ReplicaQuery};
 use quorate_ring::NodeId;
@@ -9,7 +9,7 @@ use crate::time::Time;
 /// The state of a read's hedge.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Hedge {
-    /// Whether the read was hedged, or must not be hedged any more.
+    /// Whether hedging is finished: the read was hedged already, or must not be hedged.
     done: bool,
     /// The replica that received the hedge.
     node: Option<NodeId>,
@@ -17,7 +17,7 @@ pub(crate) struct Hedge {
 
 impl ReadState {
     /// The nodes whose replies are outstanding, and when each was queried.
-    pub(crate) fn awaited(&self) -> impl Iterator<Item = (NodeId, Time)> {
+    pub(crate) fn pending_queries(&self) -> impl Iterator<Item = (NodeId, Time)> {
         let attempts = self
             .attempts
             .iter()
@@ -26,7 +26,7 @@ impl ReadState {
     }
 
     /// The primaries that were not queried.
-    pub(crate) fn untried(&self) -> &[NodeId] {
+    pub(crate) fn untried_candidates(&self) -> &[NodeId] {
         if self.awaits_hint_holders() {
             &[]
         } else {
@@ -34,7 +34,7 @@ impl ReadState {
         }
     }
 
-    /// Whether the read was hedged, or must not be hedged any more.
+    /// Whether hedging is finished: the read was hedged already, or must not be hedged.
     pub(crate) fn is_hedged(&self) -> bool {
         self.hedge.done
     }
@@ -44,20 +44,18 @@ impl ReadState {
         self.hedge.done = true;
     }
 
-    /// Whether a reply of `node` could replace that of an overdue node: the read would meet its
-    /// quorums without the overdue node. If a quorum counts regions, both nodes must be in the same
-    /// region.
+    /// Whether `node` can substitute for one of the `overdue` nodes, so that the read meets its
+    /// quorums without it. With per-region quorums, both nodes must be in the same region.
     pub(crate) fn can_replace(&self, node: NodeId, overdue: &[NodeId]) -> bool {
-        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let without = |out: NodeId| {
-            let may_respond =
-                |n: NodeId| n == node || (n != out && self.attempts.contains_key(&n) && !lost(n));
-            let met = self
+        let is_lost = |n: NodeId| self.is_lost(n);
+        overdue.iter().any(|&replaced| {
+            let may_respond = |n: NodeId| n == node || (n != replaced && self.may_respond(n));
+            let r = self
                 .fallbacks
-                .quorum_state(&self.requirements.r, may_respond, lost);
-            met.and(self.requirements.pr.quorum_state(may_respond, lost)) == QuorumState::Reached
-        };
-        overdue.iter().any(|out| without(*out))
+                .quorum_state(&self.requirements.r, may_respond, is_lost);
+            let pr = self.requirements.pr.quorum_state(may_respond, is_lost);
+            r.and(pr) == QuorumState::Reached
+        })
     }
 
     /// Hedges to `node`. Requests only a digest if there is already a record to compare it with.
@@ -67,25 +65,28 @@ impl ReadState {
             node: Some(node),
         };
         self.candidates.retain(|candidate| *candidate != node);
-        let in_doubt =
-            self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || !self.agreed();
+        let in_doubt = self
+            .replies
+            .values()
+            .any(|reply| matches!(reply, ReadReply::Lost))
+            || !self.replies_agree();
         self.query(now, node, self.accepts_digests() && !in_doubt)
     }
 
-    /// Whether the additional replica has replied before one that was queried earlier.
+    /// Whether the hedge target has replied before a replica that was queried earlier.
     pub(crate) fn hedge_won(&self) -> bool {
-        let responded = |node: &NodeId| {
-            matches!(
-                self.replies.get(node),
-                Some(ReadReply::Digest(_) | ReadReply::Record(_))
-            )
-        };
-        let Some(hedge) = self.hedge.node.filter(responded) else {
+        let Some(hedge) = self.hedge.node else {
             return false;
         };
+        if !matches!(
+            self.replies.get(&hedge),
+            Some(ReadReply::Digest(_) | ReadReply::Record(_))
+        ) {
+            return false;
+        }
         let Some(hedged_at) = self.attempts.get(&hedge).map(|attempt| attempt.at) else {
             return false;
         };
-        self.awaited().any(|(_, at)| at < hedged_at)
+        self.pending_queries().any(|(_, at)| at < hedged_at)
     }
 }

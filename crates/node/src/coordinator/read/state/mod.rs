@@ -13,7 +13,7 @@ use quorate_crdt::{KeyCommand, compared_digest};
 use quorate_protocol::{QuorumFailureCause, QuorumTimeout, Rejection, RequestId, Response};
 use quorate_ring::NodeId;
 
-use crate::cluster::fallbacks::{FallbackAssignments, choose};
+use crate::cluster::fallbacks::{FallbackAssignments, choose_fallback};
 use crate::cluster::quorum::{QuorumFailure, QuorumShortfall, QuorumState, ReplicaNode};
 use crate::cluster::target::KeyTarget;
 use crate::coordinator::Timer;
@@ -28,18 +28,18 @@ use crate::time::Time;
 enum ReadReply {
     Digest(Digest),
     Record(Record),
-    /// It rejected, or became unreachable.
+    /// The replica rejected the query or became unreachable.
     Lost,
 }
 
 /// A replica that was queried for its record or digest.
 #[derive(Clone, Debug)]
 struct ReadAttempt {
-    /// Whether it was last queried for the whole record.
+    /// Whether the latest query requested the full record.
     whole: bool,
     /// The time of the latest query, which may be a record request that followed a digest request.
     at: Time,
-    /// The values of the hints that had arrived when it was last queried. See `stale_hints`.
+    /// The dots of the hints received before the latest query. See `stale_hints`.
     hinted_dots: DotSet,
     /// The number of repeated queries caused by hints.
     repeats: u32,
@@ -48,14 +48,14 @@ struct ReadAttempt {
 /// The purpose of a read.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadPurpose {
-    /// To respond to the client.
+    /// A client's get.
     Response,
-    /// To respond to the client with the replies to these commands.
+    /// A client's get that returns the replies to these commands.
     Commands(Arc<[KeyCommand]>),
-    /// To continue with this write. A pre-read requests full records, because the write must also
-    /// store the tombstones that it finds, and digests do not cover them.
+    /// The pre-read of this write. It requests full records, because the write must also store the
+    /// tombstones that the read finds, and digests do not cover them.
     Write(RequestId),
-    /// To check the bounds of this write. It needs only the value, so digests suffice.
+    /// The bounds check of this write. It needs only the value, so digests suffice.
     Bounds(RequestId),
     /// Like [`ReadPurpose::Write`], for a write that only needs to know whether the local replica
     /// is up to date. If a quorum has the digest of its cached record, the result may be empty.
@@ -66,9 +66,9 @@ impl ReadPurpose {
     /// The write that waits for the read.
     pub(crate) fn parent_write(&self) -> Option<RequestId> {
         match self {
-            ReadPurpose::Write(of) | ReadPurpose::Bounds(of) | ReadPurpose::FreshnessCheck(of) => {
-                Some(*of)
-            }
+            ReadPurpose::Write(write)
+            | ReadPurpose::Bounds(write)
+            | ReadPurpose::FreshnessCheck(write) => Some(*write),
             ReadPurpose::Response | ReadPurpose::Commands(_) => None,
         }
     }
@@ -76,7 +76,7 @@ impl ReadPurpose {
     /// The size of the commands, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            ReadPurpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
+            ReadPurpose::Commands(commands) => commands.iter().map(KeyCommand::encoded_len).sum(),
             ReadPurpose::Response
             | ReadPurpose::Write(_)
             | ReadPurpose::Bounds(_)
@@ -94,10 +94,10 @@ pub(crate) struct ReadState {
     pub(crate) requirements: ReadRequirements,
     /// The bucket's name, if a replica has reported that this generation of the bucket is outdated.
     pub(crate) dropped_bucket: Option<String>,
-    /// The latest rejection of a replica.
+    /// The latest rejection from a replica.
     pub(crate) rejection: Option<Rejection>,
-    /// While set, these replies stand in for a record, so that the read needs only digests. The
-    /// first replica that differs clears them.
+    /// Replies precomputed from the local record cache, so that the read needs only digests.
+    /// Cleared as soon as a replica's digest differs.
     pub(crate) speculative: Option<SpeculativeReplies>,
     /// If set, replicas with an identical record do not send it.
     pub(crate) local_copy: Option<LocalCopy>,
@@ -113,8 +113,8 @@ pub(crate) struct ReadState {
     replies: SmallMap<NodeId, ReadReply>,
     /// Cached digests of the records in `replies`, which are expensive for large records.
     record_digests: SmallMap<NodeId, Digest>,
-    /// For each replica: the values that the session has seen, or that are in hints, and that the
-    /// replica once had and lacks now.
+    /// Per replica, the dots from the session or from hints that the replica once stored but no
+    /// longer has.
     removed: SmallMap<NodeId, DotSet>,
     /// The disconnected primaries. Reads are idempotent, so they can be retried after a reconnect.
     disconnected: BTreeSet<NodeId>,
@@ -123,7 +123,7 @@ pub(crate) struct ReadState {
     guarantees: session_guarantees::SessionGuarantees,
     /// The pending hedge or escalation timer.
     pub(crate) timer: Option<(Time, Timer)>,
-    /// The deadline for a lost replica to reconnect. Set once the read is blocked without one.
+    /// The deadline for a lost replica to reconnect. Set once the read cannot succeed otherwise.
     pub(crate) reconnect_deadline: Option<Time>,
 }
 
@@ -134,8 +134,8 @@ pub(crate) struct ReplicaQuery {
     pub(crate) digest_only: bool,
     /// For a fallback: the primary that it replaces.
     pub(crate) in_place_of: Option<NodeId>,
-    /// The values of all hints that have arrived. The replica reports which of them it once had and
-    /// lacks now.
+    /// The dots of all hints received so far. The replica reports which of them it once stored but
+    /// no longer has.
     pub(crate) hinted_dots: DotSet,
     /// The number of repeated queries caused by hints. A repeated query gets its own message id, so
     /// that a late duplicate of an earlier reply is not mistaken for the new one.
@@ -150,7 +150,7 @@ pub(crate) struct ReadResult<'a> {
 }
 
 impl ReadState {
-    /// A read of these replicas, best first.
+    /// Creates a read that queries `candidates`, best first.
     pub(crate) fn new(
         target: KeyTarget,
         requirements: ReadRequirements,
@@ -195,8 +195,9 @@ impl ReadState {
 
     /// Whether a sloppy read has queried only primaries so far, and now needs fallbacks.
     pub(crate) fn should_enable_fallbacks(&self, replaces_recovering: bool) -> bool {
-        let is_lasting =
-            |why: &Rejection| replaces_recovering || !matches!(why, Rejection::Recovering(_));
+        let is_lasting = |rejection: &Rejection| {
+            replaces_recovering || !matches!(rejection, Rejection::Recovering(_))
+        };
         self.requirements.sloppy
             && self.primaries.is_empty()
             && self.rejection.as_ref().is_some_and(is_lasting)
@@ -243,7 +244,7 @@ impl ReadState {
 
     /// Handles a lost connection to a replica.
     pub(crate) fn on_disconnect(&mut self, node: NodeId) {
-        self.lost(node);
+        self.mark_failed(node);
         if self.is_lost(node) && !self.fallbacks.has(node) {
             self.disconnected.insert(node);
         }
@@ -264,23 +265,28 @@ impl ReadState {
     /// Whether the read could still succeed if all lost primaries reconnected.
     pub(crate) fn may_wait_for_reconnect(&self) -> bool {
         let rejected = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
-        let met = self
+        let r = self
             .fallbacks
             .quorum_state(&self.requirements.r, |_| false, rejected);
-        let met = met.and(self.requirements.pr.quorum_state(|_| false, rejected));
-        !self.disconnected.is_empty() && met != QuorumState::Unreachable
+        let pr = self.requirements.pr.quorum_state(|_| false, rejected);
+        !self.disconnected.is_empty() && r.and(pr) != QuorumState::Unreachable
     }
 
     fn is_lost(&self, node: NodeId) -> bool {
         matches!(self.replies.get(&node), Some(ReadReply::Lost))
     }
 
+    /// Whether `node` was queried, and has neither rejected the query nor disconnected.
+    fn may_respond(&self, node: NodeId) -> bool {
+        self.attempts.contains_key(&node) && !self.is_lost(node)
+    }
+
     /// Handles a rejection or disconnect. A record that the replica has sent still counts, unless a
     /// hint caused a repeated query. A digest no longer counts once the record was requested.
-    pub(crate) fn lost(&mut self, node: NodeId) {
+    pub(crate) fn mark_failed(&mut self, node: NodeId) {
         let entry = self.replies.entry(node).or_insert(ReadReply::Lost);
-        let whole = self.attempts.get(&node).is_some_and(|a| a.whole);
-        if matches!(entry, ReadReply::Digest(_)) && whole {
+        let awaits_record = self.attempts.get(&node).is_some_and(|a| a.whole);
+        if matches!(entry, ReadReply::Digest(_)) && awaits_record {
             *entry = ReadReply::Lost;
         }
     }
@@ -297,20 +303,20 @@ impl ReadState {
 
     /// Returns which replicas to query now. Call this after every change, before
     /// [`ReadState::quorum_state`].
-    pub(crate) fn next(&mut self, now: Time) -> Vec<ReplicaQuery> {
+    pub(crate) fn next_queries(&mut self, now: Time) -> Vec<ReplicaQuery> {
         if self.awaits_hint_holders() {
             return self.query_hint_holders(now);
         }
         let mut queries = Vec::new();
-        if !self.agreed() && self.needs_records() {
-            // If digests differ, *every* replica that sent only a digest must send its record, even
-            // if its digest equals that of a record. The replica may have a tombstone for a value
-            // that a third replica still shows.
+        if !self.replies_agree() && self.needs_records() {
+            // On a mismatch, *every* replica that sent only a digest must send its record, even if
+            // its digest matches a received record: it may hold a tombstone for a value that is
+            // still live on a third replica.
             let digests: Vec<NodeId> = self
                 .replies
                 .iter()
-                .filter(|(node, replies)| {
-                    matches!(replies, ReadReply::Digest(_))
+                .filter(|(node, reply)| {
+                    matches!(reply, ReadReply::Digest(_))
                         && self.attempts.get(node).is_some_and(|a| !a.whole)
                 })
                 .map(|(node, _)| *node)
@@ -319,7 +325,7 @@ impl ReadState {
                 queries.push(self.query(now, node, false));
             }
         }
-        queries.extend(self.query_about_hints(now));
+        queries.extend(self.requery_for_hints(now));
         // Query more replicas, until the quorum would be met if all of them replied.
         while self.state_if_all_respond() != QuorumState::Reached {
             if self.candidates.is_empty() {
@@ -330,11 +336,14 @@ impl ReadState {
                 continue;
             }
             let node = self.candidates.remove(0);
-            let first = self.attempts.is_empty() && self.speculative.is_none();
-            let in_doubt =
-                self.replies.values().any(|h| matches!(h, ReadReply::Lost)) || self.needs_records();
-            let digest_will_do = self.accepts_digests() && !self.has_truncated_session();
-            queries.push(self.query(now, node, digest_will_do && !first && !in_doubt));
+            let is_first = self.attempts.is_empty() && self.speculative.is_none();
+            let in_doubt = self
+                .replies
+                .values()
+                .any(|reply| matches!(reply, ReadReply::Lost))
+                || self.needs_records();
+            let digest_suffices = self.accepts_digests() && !self.has_truncated_session();
+            queries.push(self.query(now, node, digest_suffices && !is_first && !in_doubt));
         }
         if queries.is_empty() {
             queries = self.query_for_session(now);
@@ -353,12 +362,10 @@ impl ReadState {
 
     /// The records that have arrived, from primaries and fallbacks.
     fn records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
-        self.replies
-            .iter()
-            .filter_map(|(node, replies)| match replies {
-                ReadReply::Record(record) => Some((*node, record)),
-                _ => None,
-            })
+        self.replies.iter().filter_map(|(node, reply)| match reply {
+            ReadReply::Record(record) => Some((*node, record)),
+            _ => None,
+        })
     }
 
     /// The records of primaries that have arrived.
@@ -377,10 +384,9 @@ impl ReadState {
 
     /// Whether a primary has responded. An incomplete vnode rejects all reads, so it never counts.
     pub(crate) fn has_primary(&self) -> bool {
-        let mut replies = self.replies.iter();
-        replies.any(|(node, replies)| {
-            !matches!(replies, ReadReply::Lost) && !self.fallbacks.has(*node)
-        })
+        self.replies
+            .iter()
+            .any(|(node, reply)| !matches!(reply, ReadReply::Lost) && !self.fallbacks.has(*node))
     }
 
     /// Marks a replica as queried, and returns the query.
@@ -416,18 +422,21 @@ impl ReadState {
         if self.r_state_if_all_respond() == QuorumState::Reached {
             return None;
         }
-        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
-        let place = self.primaries.iter().find_map(|primary| {
-            let is_open = self.requirements.r.counts(primary.node)
-                && !may_respond(primary.node)
-                && !self.fallbacks.of(primary.node, false).any(may_respond);
-            let fallback = choose(&self.reachable_fallbacks, *primary, |n| {
+        let (fallback, primary) = self.primaries.iter().find_map(|primary| {
+            let needs_fallback = self.requirements.r.counts(primary.node)
+                && !self.may_respond(primary.node)
+                && !self
+                    .fallbacks
+                    .replacing(primary.node, false)
+                    .any(|n| self.may_respond(n));
+            if !needs_fallback {
+                return None;
+            }
+            let fallback = choose_fallback(&self.reachable_fallbacks, *primary, |n| {
                 !self.fallbacks.has(n)
-            });
-            fallback.filter(|_| is_open).map(|f| (f, *primary))
-        });
-        let (fallback, primary) = place?;
+            })?;
+            Some((fallback, *primary))
+        })?;
         Some(self.query_in_place_of(now, fallback, primary))
     }
 
@@ -447,18 +456,20 @@ impl ReadState {
 
     /// Whether enough replicas have replied.
     fn reply_state(&self) -> QuorumState {
-        let agreed = self.agreed();
-        let has = |n: NodeId| match self.replies.get(&n) {
+        let agreed = self.replies_agree();
+        let has_replied = |n: NodeId| match self.replies.get(&n) {
             Some(ReadReply::Record(_)) => true,
             Some(ReadReply::Digest(_)) => agreed,
             _ => false,
         };
-        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let met = self.fallbacks.quorum_state(&self.requirements.r, has, lost);
-        met.and(self.requirements.pr.quorum_state(has, lost))
+        let is_lost = |n: NodeId| self.is_lost(n);
+        let r = self
+            .fallbacks
+            .quorum_state(&self.requirements.r, has_replied, is_lost);
+        r.and(self.requirements.pr.quorum_state(has_replied, is_lost))
     }
 
-    /// Whether enough replicas have replied, and the client can get a response from their replies.
+    /// Whether the replies meet the read's quorums and its session guarantees.
     pub(crate) fn quorum_state(&self) -> QuorumState {
         if self.awaits_hint_holders() {
             return self.session_state();
@@ -477,23 +488,25 @@ impl ReadState {
 
     /// The quorum state if every replica that was queried replies with its data.
     fn state_if_all_respond(&self) -> QuorumState {
-        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
-        self.r_state_if_all_respond()
-            .and(self.requirements.pr.quorum_state(may_respond, lost))
+        let pr = self
+            .requirements
+            .pr
+            .quorum_state(|n| self.may_respond(n), |n| self.is_lost(n));
+        self.r_state_if_all_respond().and(pr)
     }
 
     /// Like [`ReadState::state_if_all_respond`], but only for `r`. Fallbacks count for `r`, but not
     /// for `pr`.
     fn r_state_if_all_respond(&self) -> QuorumState {
-        let lost = |n: NodeId| matches!(self.replies.get(&n), Some(ReadReply::Lost));
-        let may_respond = |n: NodeId| self.attempts.contains_key(&n) && !lost(n);
-        self.fallbacks
-            .quorum_state(&self.requirements.r, may_respond, lost)
+        self.fallbacks.quorum_state(
+            &self.requirements.r,
+            |n| self.may_respond(n),
+            |n| self.is_lost(n),
+        )
     }
 
-    /// Whether all replies show the same values, and at least one of them is a record.
-    fn agreed(&self) -> bool {
+    /// Whether all replies have the same values, and at least one of them is a full record.
+    fn replies_agree(&self) -> bool {
         self.has_result() && self.digests().len() == 1
     }
 
@@ -510,20 +523,17 @@ impl ReadState {
     /// Whether speculative replies or a received record can serve as the response. A fallback's
     /// empty record cannot, because a fallback without a hint knows nothing about the key.
     fn has_result(&self) -> bool {
-        let replies = self.replies.iter();
-        let mut records = replies.filter_map(|(node, replies)| match replies {
-            ReadReply::Record(record) => Some((node, record)),
-            _ => None,
-        });
         self.speculative.is_some()
-            || records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
+            || self
+                .records()
+                .any(|(node, record)| !record.is_empty() || !self.fallbacks.has(node))
     }
 
     /// The distinct digests of all replies.
     fn digests(&self) -> BTreeSet<Digest> {
-        let replies = self.replies.iter();
-        replies
-            .filter_map(|(node, replies)| match replies {
+        self.replies
+            .iter()
+            .filter_map(|(node, reply)| match reply {
                 ReadReply::Digest(digest) => Some(*digest),
                 ReadReply::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
                 ReadReply::Record(_) => self.record_digests.get(node).copied(),
@@ -551,13 +561,13 @@ impl ReadState {
         let mut merged: Cow<'_, Record> = Cow::Owned(Record::new());
         let mut ignores_part = false;
         for (node, record) in self.records() {
-            let shown = self.used_part(node, record);
-            ignores_part |= matches!(shown, Cow::Owned(_));
+            let usable = self.without_stale_hints(node, record);
+            ignores_part |= matches!(usable, Cow::Owned(_));
             // Most reads have one record, which may be large.
             if merged.is_empty() {
-                merged = shown;
-            } else if merged != shown {
-                _ = merged.to_mut().merge(&shown);
+                merged = usable;
+            } else if merged != usable {
+                _ = merged.to_mut().merge(&usable);
             }
         }
         let mut repairs = Vec::new();
@@ -566,12 +576,13 @@ impl ReadState {
         // hint, or a replica could get a value without the tombstones of what it replaced. Hinted
         // handoff delivers both.
         if self.digests().len() > 1 && !ignores_part {
-            for (node, replies) in &self.replies {
+            for (node, reply) in &self.replies {
                 // Fallbacks are not repaired, because a hint is not their own data.
-                if let ReadReply::Record(record) = replies
+                if let ReadReply::Record(record) = reply
                     && !self.fallbacks.has(*node)
                 {
-                    let missing = merged.repair_of(record, self.records().map(|(_, one)| one));
+                    let missing =
+                        merged.read_repair_for(record, self.records().map(|(_, other)| other));
                     if !missing.is_empty() {
                         repairs.push((*node, missing));
                     }
@@ -584,31 +595,39 @@ impl ReadState {
         }
     }
 
-    /// The read's shortfall, in replies or in primary replies.
+    /// Describes how far the read falls short of `r` or `pr`.
     pub(crate) fn shortfall(&self) -> Option<QuorumShortfall> {
-        let has = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
-        let replies = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
-        let shortfall = self.requirements.r.shortfall(replies);
-        shortfall.or_else(|| self.requirements.pr.shortfall(|n, _| has(n)))
+        let has_replied = |n: NodeId| !matches!(self.replies.get(&n), None | Some(ReadReply::Lost));
+        self.requirements
+            .r
+            .shortfall(|n, regional| {
+                has_replied(n) || self.fallbacks.replacing(n, regional).any(has_replied)
+            })
+            .or_else(|| self.requirements.pr.shortfall(|n, _| has_replied(n)))
     }
 
-    /// The response if too few replicas have replied. Nothing was written, even if the client's
-    /// request is a write that waited for this read.
+    /// Builds the response for an unmet quorum. Nothing was written, even if this is the pre-read
+    /// of a write.
     pub(crate) fn quorum_failure(&self, failure: QuorumFailure) -> Response {
         if self.fails_session() {
             return Response::Rejected(Rejection::SessionNotSatisfied);
         }
-        // For example, this node has just started. Another coordinator may reach enough replicas.
+        // A replica is recovering, for example right after a start. Pass the rejection on, because
+        // another coordinator may reach enough replicas.
         if let Some(rejection @ Rejection::Recovering(_)) = &self.rejection
             && failure == QuorumFailure::Unreachable
         {
             return Response::Rejected(rejection.clone());
         }
-        let replies = self.replies.iter();
-        let replies = replies.filter(|(_, h)| !matches!(h, ReadReply::Lost));
-        let replies: Vec<NodeId> = replies.map(|(node, _)| *node).collect();
+        let replies: Vec<NodeId> = self
+            .replies
+            .iter()
+            .filter(|(_, reply)| !matches!(reply, ReadReply::Lost))
+            .map(|(node, _)| *node)
+            .collect();
         let primaries = replies.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
-        let (r, pr) = (self.requirements.r.needed(), self.requirements.pr.needed());
+        let r = self.requirements.r.needed();
+        let pr = self.requirements.pr.needed();
         let (needed, responded) = if primaries < pr && replies.len() as u32 >= r {
             (pr, primaries)
         } else {

@@ -21,8 +21,8 @@ use crate::time::Time;
 /// The session history, and the replicas' reports about it.
 #[derive(Debug, Default)]
 pub(super) struct SessionGuarantees {
-    /// Replicas that do not count for the quorum of the read, such as those in other regions if the
-    /// quorum is local.
+    /// Replicas that do not count towards the read's quorum, such as those in other regions with a
+    /// local quorum.
     elsewhere: Vec<NodeId>,
     /// The fallbacks whose hints a truncated session needs.
     hint_holders: Vec<ReplicaNode>,
@@ -50,71 +50,75 @@ impl SessionGuarantees {
 }
 
 impl ReadState {
-    /// Whether the replies so far may show an older state than the session has seen.
+    /// Whether the replies so far may reflect an older state than the session has seen.
     fn is_behind_session(&self) -> bool {
         let Some(session) = &self.requirements.session else {
             return false;
         };
         self.awaits_hint_holders()
             || (session.needs_primary() && !self.has_primary())
-            || !self.unaccounted(session).is_empty()
+            || !self.unaccounted_dots(session).is_empty()
             || (session.is_ambiguous_about(|| tracked_dots(&self.outcome().record))
                 && !self.have_all_primaries_replied())
     }
 
     fn have_all_primaries_replied(&self) -> bool {
-        let has_replied = |node: NodeId| match self.replies.get(&node) {
-            Some(ReadReply::Record(_)) => true,
-            Some(ReadReply::Digest(_)) => self.agreed(),
-            Some(ReadReply::Lost) | None => false,
-        };
         let placement = &self.target.policy.placement;
-        let mut primaries = placement.readers(self.target.vnode.partition).iter();
-        primaries.all(|replica| has_replied(replica.node))
+        placement
+            .readers(self.target.vnode.partition)
+            .iter()
+            .all(|replica| match self.replies.get(&replica.node) {
+                Some(ReadReply::Record(_)) => true,
+                Some(ReadReply::Digest(_)) => self.replies_agree(),
+                Some(ReadReply::Lost) | None => false,
+            })
     }
 
-    /// The dots that the session has seen and that no reply accounts for. A reply accounts for a
-    /// dot if it has its tombstone, or shows the value with an expiry time that is not outdated.
-    fn unaccounted(&self, session: &Session) -> DotSet {
+    /// Returns the dots that the session has seen but no reply accounts for. A reply accounts for a
+    /// dot if it contains the tombstone, or the value with an up-to-date expiry time.
+    fn unaccounted_dots(&self, session: &Session) -> DotSet {
         if session.shown.is_empty() {
             return DotSet::new();
         }
-        // A replica that lacks one of the values sends its record, even if it was queried for a
-        // digest, so if all replies agree and one of them is a digest, no value is missing. If they
-        // differ, a digest proves nothing.
+        // A replica that lacks one of the values sends its record even if only a digest was
+        // requested. If all replies agree and one is a digest, no value can therefore be missing.
+        // If they differ, a digest proves nothing.
         let has_digest = self
             .replies
             .values()
-            .any(|h| matches!(h, ReadReply::Digest(_)));
-        if has_digest && self.agreed() {
+            .any(|reply| matches!(reply, ReadReply::Digest(_)));
+        if has_digest && self.replies_agree() {
             let record = self.records().find(|(_, record)| !record.is_empty());
-            return record.map_or_else(DotSet::new, |(_, record)| session.outdated_in(record));
+            return record.map_or_else(DotSet::new, |(_, record)| {
+                session.values_with_stale_expiry(record)
+            });
         }
         let mut unaccounted = session.shown.clone();
         for (node, record) in self.records() {
-            let shown = self.used_part(node, record);
-            let mut current = live_dots(&shown);
-            current.subtract(&session.outdated_in(&shown));
-            unaccounted.subtract(shown.tombstones());
+            let usable = self.without_stale_hints(node, record);
+            let mut current = live_dots(&usable);
+            current.subtract(&session.values_with_stale_expiry(&usable));
+            unaccounted.subtract(usable.tombstones());
             unaccounted.subtract(&current);
         }
         // A primary that no longer stores a value has either purged its tombstone after a delete,
         // or lost it. The value therefore counts as deleted only once a majority of the primaries
         // has replied, or no other replica is available.
-        let primaries = self.primary_records();
-        let primaries: Vec<NodeId> = primaries.map(|(node, _)| node).collect();
+        let primaries: Vec<NodeId> = self.primary_records().map(|(node, _)| node).collect();
         let placement = &self.target.policy.placement;
-        let all = placement.readers(self.target.vnode.partition).len();
-        if primaries.len() > all / 2 || (self.guarantees.has_escalated && !self.is_waiting()) {
+        let replica_count = placement.readers(self.target.vnode.partition).len();
+        if primaries.len() > replica_count / 2
+            || (self.guarantees.has_escalated && !self.is_waiting())
+        {
             let reports = primaries.iter().map(|node| {
                 let report = self.removed.get(node);
                 report.cloned().unwrap_or_default()
             });
-            // A tombstone is not purged before every replica has seen the delete (rule R15), so if
-            // one of these replicas never had the value, the value was not deleted, and a replica
-            // that has not replied may still have it. If all replicas have replied, one report is
-            // enough, because no other replica can be queried.
-            let deleted = if primaries.len() < all {
+            // A tombstone is purged only after every replica has seen the delete (rule R15). If one
+            // of these replicas never had the value, it was therefore not deleted, and a replica
+            // that has not replied may still have it. Once all replicas have replied, one report
+            // suffices, because there is no other replica to query.
+            let deleted = if primaries.len() < replica_count {
                 reports.reduce(|one, other| one.intersection(&other))
             } else {
                 reports.reduce(|mut one, other| {
@@ -122,7 +126,8 @@ impl ReadState {
                     one
                 })
             };
-            // The read shows a value that any reply has, even with an outdated expiry time.
+            // A value that is live in any reply is not deleted, even if its expiry time is
+            // outdated.
             let mut deleted = deleted.unwrap_or_default();
             for (_, record) in self.primary_records() {
                 deleted.subtract(&live_dots(record));
@@ -142,18 +147,25 @@ impl ReadState {
         for node in std::mem::take(&mut self.guarantees.elsewhere) {
             queries.push(self.query(now, node, false));
         }
-        let is_missing = |session: &Session| !self.unaccounted(session).is_empty();
         // Fallbacks come last, because their hints contain only writes that some replica has
         // missed.
         if queries.is_empty()
             && !self.is_waiting()
-            && self.requirements.session.as_deref().is_some_and(is_missing)
-            && let Some(place) = self.primaries.first().copied()
+            && self
+                .requirements
+                .session
+                .as_deref()
+                .is_some_and(|session| !self.unaccounted_dots(session).is_empty())
+            && let Some(primary) = self.primaries.first().copied()
         {
-            let rest = self.reachable_fallbacks.iter().copied();
-            let rest: Vec<_> = rest.filter(|f| !self.fallbacks.has(f.node)).collect();
+            let rest: Vec<_> = self
+                .reachable_fallbacks
+                .iter()
+                .copied()
+                .filter(|f| !self.fallbacks.has(f.node))
+                .collect();
             for fallback in rest {
-                queries.push(self.query_in_place_of(now, fallback, place));
+                queries.push(self.query_in_place_of(now, fallback, primary));
             }
         }
         queries
@@ -162,18 +174,17 @@ impl ReadState {
     /// Whether hints that the session needs are outstanding. Primaries are queried only afterwards,
     /// because a hint could be handed off between the two replies.
     pub(super) fn awaits_hint_holders(&self) -> bool {
-        let has_replied = |node| matches!(self.replies.get(&node), Some(ReadReply::Record(_)));
         !self
             .guarantees
             .hint_holders
             .iter()
-            .all(|holder| has_replied(holder.node))
+            .all(|holder| matches!(self.replies.get(&holder.node), Some(ReadReply::Record(_))))
     }
 
-    /// Queries the fallbacks whose hints the session needs, unless that was done before.
+    /// Queries the fallbacks whose hints the session needs, unless they were already queried.
     pub(super) fn query_hint_holders(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let placement = &self.target.policy.placement;
-        let Some(place) = placement
+        let Some(primary) = placement
             .readers(self.target.vnode.partition)
             .first()
             .copied()
@@ -184,7 +195,7 @@ impl ReadState {
         holders.retain(|holder| !self.attempts.contains_key(&holder.node));
         holders
             .into_iter()
-            .map(|holder| self.query_in_place_of(now, holder, place))
+            .map(|holder| self.query_in_place_of(now, holder, primary))
             .collect()
     }
 
@@ -203,7 +214,7 @@ impl ReadState {
             .is_some_and(Session::is_truncated)
     }
 
-    /// The session after this read has returned `record` at the time `now_ms`.
+    /// Returns the updated session history, given that this read returns `record` at `now_ms`.
     pub(crate) fn session_after(&self, session: &Session, record: &Record, now_ms: u64) -> Session {
         let rules = self.target.policy.rules();
         let mut primaries = self.primary_records();
@@ -211,10 +222,10 @@ impl ReadState {
             && !self
                 .replies
                 .values()
-                .any(|replies| matches!(replies, ReadReply::Digest(_)))
-            && primaries.all(|(_, theirs)| theirs == record)
+                .any(|reply| matches!(reply, ReadReply::Digest(_)))
+            && primaries.all(|(_, returned)| returned == record)
         {
-            return session.converged(rules, record, now_ms);
+            return session.after_converged_read(rules, record, now_ms);
         }
         let mut session = session.clone();
         session.note_hints_on(self.hint_holders());

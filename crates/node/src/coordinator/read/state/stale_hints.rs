@@ -6,10 +6,10 @@
 //! ignores the value as probably deleted. If the primary lost it instead, hinted handoff restores
 //! it.
 //!
-//! The first record of this primary no longer counts. It may be older than the hint. *Example:* the
-//! primary sends value 1. Then value 2 replaces value 1 there, and value 3 replaces value 2. The
-//! fallback has value 2 and the tombstone of value 1. With the first record, the read would return
-//! none of the three values.
+//! The primary's first record is discarded, because it may be older than the hint. *Example:* the
+//! primary returns value 1, which is then replaced by value 2, and that by value 3. The fallback
+//! has value 2 and the tombstone of value 1. Using the first record, the read would return none of
+//! the three values.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,7 @@ use crate::replica::session::live_dots;
 use crate::time::Time;
 
 impl ReadState {
-    /// The values of the hints that have arrived.
+    /// Returns the dots of all hints received so far.
     pub(super) fn hinted_dots(&self) -> DotSet {
         let mut hinted = DotSet::new();
         for (_, record) in self.records().filter(|(node, _)| self.fallbacks.has(*node)) {
@@ -30,8 +30,8 @@ impl ReadState {
         hinted
     }
 
-    /// Returns which primaries to query again because of the hints that have arrived.
-    pub(super) fn query_about_hints(&mut self, now: Time) -> Vec<ReplicaQuery> {
+    /// Queries again each primary that lacks a hinted value, and returns these queries.
+    pub(super) fn requery_for_hints(&mut self, now: Time) -> Vec<ReplicaQuery> {
         let hinted = self.hinted_dots();
         if hinted.is_empty() {
             return Vec::new();
@@ -45,9 +45,12 @@ impl ReadState {
             }
             !lacking.is_empty()
         };
-        let again = self.primary_records().filter(lacks_a_value);
-        let again: Vec<NodeId> = again.map(|(node, _)| node).collect();
-        let queries = again.into_iter().map(|node| {
+        let nodes: Vec<NodeId> = self
+            .primary_records()
+            .filter(lacks_a_value)
+            .map(|(node, _)| node)
+            .collect();
+        let queries = nodes.into_iter().map(|node| {
             self.replies.remove(&node);
             if let Some(attempt) = self.attempts.get_mut(&node) {
                 attempt.repeats += 1;
@@ -57,28 +60,33 @@ impl ReadState {
         queries.collect()
     }
 
-    /// The part of a replica's record that the read uses. This leaves out the values that the read
-    /// must ignore.
-    pub(super) fn used_part<'a>(&self, node: NodeId, record: &'a Record) -> Cow<'a, Record> {
+    /// Returns a replica's record without the values that come from stale hints.
+    pub(super) fn without_stale_hints<'a>(
+        &self,
+        node: NodeId,
+        record: &'a Record,
+    ) -> Cow<'a, Record> {
         let is_ignored = |dot: Dot| self.fallbacks.has(node) && self.is_stale_hint(dot);
         if !record.live().iter().any(|s| is_ignored(s.range.dot)) {
             return Cow::Borrowed(record);
         }
-        let used = record.live().iter().filter(|s| !is_ignored(s.range.dot));
-        let used = used.cloned().collect();
-        Cow::Owned(Record::from_parts(used, record.tombstones().clone()))
+        let usable = record
+            .live()
+            .iter()
+            .filter(|s| !is_ignored(s.range.dot))
+            .cloned()
+            .collect();
+        Cow::Owned(Record::from_parts(usable, record.tombstones().clone()))
     }
 
-    /// Whether a primary once had a value and lacks it now, and no primary shows it.
+    /// Whether some primary once stored this dot, and no primary has it now.
     fn is_stale_hint(&self, dot: Dot) -> bool {
-        let had = |node: NodeId| {
+        self.primary_records().any(|(node, _)| {
             self.removed
                 .get(&node)
                 .is_some_and(|dots| dots.contains(dot))
-        };
-        self.primary_records().any(|(node, _)| had(node))
-            && !self
-                .primary_records()
-                .any(|(_, record)| record.find(dot).is_some())
+        }) && !self
+            .primary_records()
+            .any(|(_, record)| record.find(dot).is_some())
     }
 }

@@ -57,7 +57,8 @@ fn poll() -> LongPoll {
 
 /// An item of each form.
 fn notifications() -> Vec<Notification> {
-    let (channel, payload) = (Bytes::from_static(b"news"), context());
+    let channel = Bytes::from_static(b"news");
+    let payload = context();
     let question = |about| Notification::Query { id: 1, about };
     vec![
         Notification::Changed(text("k")),
@@ -247,13 +248,15 @@ fn writes() -> Vec<(&'static str, Write)> {
 
 /// A request of each form, with a name.
 pub(crate) fn requests() -> Vec<(&'static str, Request)> {
-    let writes = writes().into_iter();
-    let writes = writes.map(|(name, write)| (name, Request::Write(write)));
+    let writes = writes()
+        .into_iter()
+        .map(|(name, write)| (name, Request::Write(write)));
     writes.chain(other_requests()).collect()
 }
 
 fn other_requests() -> Vec<(&'static str, Request)> {
-    let (options, changes) = (options(), changes());
+    let options = options();
+    let changes = changes();
     vec![
         (
             "get",
@@ -429,7 +432,8 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
 
 /// A response of each form, with a name. [`rejections`] has the rejections.
 pub(crate) fn responses() -> Vec<(&'static str, Response)> {
-    let (context, described) = (context(), described());
+    let context = context();
+    let described = described();
     let shown = LiveValue {
         dot: text("0000002a:7"),
         value: value(),

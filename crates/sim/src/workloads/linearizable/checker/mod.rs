@@ -1,10 +1,10 @@
 //! Checks that the history of one object is linearizable (Herlihy and Wing, 1990).
 //!
-//! Request number `i` writes the bit `1 << i`. So a state is the set of the writes that it shows,
-//! and 0 is the absent key. The checker searches for an order as Wing and Gong (1993) do, but it
-//! rarely has a choice. Fencing tokens order the acknowledged writes, and each read names the
-//! writes that it has seen. Mostly the writes with unknown outcomes are left to place. They stay
-//! pending forever.
+//! Request `i` writes the bit `1 << i`, so a state is the set of visible writes, and 0 means that
+//! the key is absent. The checker uses the search of Wing and Gong (1993), but rarely has to
+//! backtrack: fencing tokens order the acknowledged writes, and each read identifies the writes
+//! that it observed. What remains is mostly to place the writes with unknown outcomes, which may
+//! take effect at any later time.
 
 #[cfg(test)]
 mod tests;
@@ -16,9 +16,9 @@ use std::collections::BTreeSet;
 pub(super) enum Effect {
     #[default]
     Read,
-    /// Adds its bit. An object with such writes has no puts and no deletes.
+    /// Adds the request's bit to the state. Never mixed with puts or deletes on the same object.
     Add,
-    /// Replaces the state by its bit.
+    /// Replaces the state with the request's bit.
     Put,
     /// Like [`Effect::Put`], but the value may expire at any time.
     PutWithTtl,
@@ -31,7 +31,7 @@ pub(super) enum Precondition {
     #[default]
     Any,
     Is(u64),
-    /// The bound of a counter, whose total is the state.
+    /// The upper bound of a bounded increment. The state is the counter's total.
     AtMost(u64),
 }
 
@@ -55,26 +55,26 @@ pub(super) struct Op {
     pub(super) effect: Effect,
     pub(super) precondition: Precondition,
     pub(super) status: Status,
-    /// The state after the request, if the response shows it.
+    /// The state after the request, if the response includes it.
     pub(super) shown: Option<u64>,
-    /// The fencing token, if the request has certainly changed the state.
+    /// The fencing token, if the request is known to have changed the state.
     pub(super) token: Option<u64>,
     /// The errors that the client got, for failure messages.
     pub(super) errors: String,
 }
 
-/// The bit of a request. A history has at most 64 requests.
+/// Returns the bit of request `id`. A history has at most 64 requests.
 pub(super) fn bit(id: usize) -> u64 {
     1 << id
 }
 
-/// The requests in a state, or in another set of requests.
+/// Returns the request ids in a state or other bit set.
 fn ids(set: u64) -> Vec<usize> {
     (0..64).filter(|id| set & bit(*id) != 0).collect()
 }
 
 impl Op {
-    /// Whether every linearization has this request.
+    /// Whether the request has a definite result, so that every linearization must include it.
     fn is_complete(&self) -> bool {
         matches!(self.status, Status::Succeeded | Status::ConditionFailed)
     }
@@ -83,17 +83,17 @@ impl Op {
         self.status == Status::Unknown && self.effect != Effect::Read
     }
 
-    /// Whether it leaves the state unchanged.
-    fn only_observes(&self) -> bool {
+    /// Whether the request leaves the state unchanged.
+    fn is_read_only(&self) -> bool {
         self.effect == Effect::Read || self.status == Status::ConditionFailed
     }
 
-    /// Whether it replaces the state without looking at it.
+    /// Whether the request is an unconditional put or delete.
     pub(super) fn is_blind(&self) -> bool {
         self.precondition == Precondition::Any && !matches!(self.effect, Effect::Read | Effect::Add)
     }
 
-    /// The next state. `None` if the request cannot have got its response in this state.
+    /// Returns the next state, or `None` if the observed response is impossible in `state`.
     fn apply(&self, id: usize, state: u64) -> Option<u64> {
         let holds = match self.precondition {
             Precondition::Any => true,
@@ -112,20 +112,24 @@ impl Op {
     }
 }
 
-/// The requests for which `is_in` holds, as a set.
-fn set_of(history: &[Op], is_in: impl Fn(&Op) -> bool) -> u64 {
-    let members = history.iter().enumerate().filter(|(_, op)| is_in(op));
-    members.map(|(id, _)| bit(id)).sum()
+/// Returns the bit set of the requests that match `predicate`.
+fn matching_requests(history: &[Op], predicate: impl Fn(&Op) -> bool) -> u64 {
+    history
+        .iter()
+        .enumerate()
+        .filter(|(_, op)| predicate(op))
+        .map(|(id, _)| bit(id))
+        .sum()
 }
 
 /// A prefix of a linearization.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Prefix {
-    /// Its requests.
+    /// The bit set of the requests linearized so far.
     done: u64,
     state: u64,
-    /// Whether it ends with a pending write that no request has seen. A blind write need not follow
-    /// then, because the same order works without the pending write.
+    /// Whether the prefix ends with a pending write that no request has observed. The search need
+    /// not try a blind write next, because the same order works without the pending write.
     is_unseen: bool,
 }
 
@@ -147,23 +151,23 @@ impl<'a> Search<'a> {
             let precedes = |other: &Op| {
                 let has_lower_token = other.token.zip(op.token).is_some_and(|(a, b)| a < b);
                 let lacks_addition = op.effect == Effect::Add
-                    && !op.only_observes()
+                    && !op.is_read_only()
                     && other.shown.is_some_and(|shown| shown & bit(id) == 0);
                 other.is_complete() && (other.end < op.start || has_lower_token || lacks_addition)
             };
-            set_of(history, precedes)
+            matching_requests(history, precedes)
         });
         Search {
             history,
             predecessors: predecessors.collect(),
-            complete: set_of(history, Op::is_complete),
-            expiring: set_of(history, |op| op.effect == Effect::PutWithTtl),
+            complete: matching_requests(history, Op::is_complete),
+            expiring: matching_requests(history, |op| op.effect == Effect::PutWithTtl),
             visited: BTreeSet::new(),
             longest: Prefix::default(),
         }
     }
 
-    /// The next state, if this request may follow the prefix.
+    /// Returns the next state if request `id` may follow the prefix.
     fn step(&self, prefix: Prefix, id: usize) -> Option<u64> {
         if prefix.done & bit(id) != 0 || self.predecessors[id] & !prefix.done != 0 {
             return None;
@@ -171,13 +175,13 @@ impl<'a> Search<'a> {
         self.history[id].apply(id, prefix.state)
     }
 
-    /// Whether a linearization begins with this prefix.
-    fn completes(&mut self, mut prefix: Prefix) -> bool {
+    /// Whether this prefix can be extended to a full linearization.
+    fn can_complete(&mut self, mut prefix: Prefix) -> bool {
         let history = self.history;
         let all = || history.iter().enumerate();
-        // A request that changes nothing never has to wait for a later state.
+        // Linearize read-only requests greedily, because deferring them never helps.
         while let Some((id, _)) = all().find(|(id, op)| {
-            op.is_complete() && op.only_observes() && self.step(prefix, *id).is_some()
+            op.is_complete() && op.is_read_only() && self.step(prefix, *id).is_some()
         }) {
             prefix.done |= bit(id);
             prefix.is_unseen = false;
@@ -192,10 +196,12 @@ impl<'a> Search<'a> {
         if length > (self.longest.done & self.complete).count_ones() {
             self.longest = prefix;
         }
-        let acknowledged = all().filter(|(_, op)| op.is_complete() && !op.only_observes());
+        let acknowledged = all().filter(|(_, op)| op.is_complete() && !op.is_read_only());
         for (id, op) in acknowledged.chain(all().filter(|(_, op)| op.is_pending_write())) {
-            let is_useful = !(prefix.is_unseen && op.is_blind());
-            let Some(state) = self.step(prefix, id).filter(|_| is_useful) else {
+            if prefix.is_unseen && op.is_blind() {
+                continue;
+            }
+            let Some(state) = self.step(prefix, id) else {
                 continue;
             };
             let next = Prefix {
@@ -203,21 +209,21 @@ impl<'a> Search<'a> {
                 state,
                 is_unseen: op.is_pending_write(),
             };
-            if self.completes(next) {
+            if self.can_complete(next) {
                 return true;
             }
         }
-        prefix.state & self.expiring != 0 && self.completes(Prefix { state: 0, ..prefix })
+        prefix.state & self.expiring != 0 && self.can_complete(Prefix { state: 0, ..prefix })
     }
 }
 
-/// Checks a history.
+/// Checks that a history is linearizable and that its fencing tokens increase.
 ///
 /// # Errors
-/// A sentence about the first violation.
+/// Returns a description of the first violation.
 pub(super) fn check(history: &[Op]) -> Result<(), String> {
-    let possible = set_of(history, |op| {
-        !op.only_observes() && op.status != Status::Rejected
+    let possible = matching_requests(history, |op| {
+        !op.is_read_only() && op.status != Status::Rejected
     });
     for (id, op) in history.iter().enumerate() {
         let impossible = op.shown.unwrap_or(0) & !possible;
@@ -225,7 +231,7 @@ pub(super) fn check(history: &[Op]) -> Result<(), String> {
             let writes = ids(impossible);
             return Err(format!("{id} shows {writes:?}, which had no effect"));
         }
-        let contradicting = set_of(history, |other| {
+        let contradicting = matching_requests(history, |other| {
             let tokens = other.token.zip(op.token);
             tokens.is_some_and(|(a, b)| a == b || (other.end < op.start && a > b))
         });
@@ -237,7 +243,7 @@ pub(super) fn check(history: &[Op]) -> Result<(), String> {
         }
     }
     let mut search = Search::new(history);
-    if search.completes(Prefix::default()) {
+    if search.can_complete(Prefix::default()) {
         return Ok(());
     }
     let Prefix { done, state, .. } = search.longest;
@@ -248,27 +254,32 @@ pub(super) fn check(history: &[Op]) -> Result<(), String> {
     ))
 }
 
-/// A history, with one line for each request.
+/// Formats a history with one line per request.
 pub(super) fn describe(history: &[Op]) -> String {
-    let line = |(id, op): (usize, &Op)| {
-        let precondition = match op.precondition {
-            Precondition::Any => String::new(),
-            Precondition::Is(state) => format!(" if {:?}", ids(state)),
-            Precondition::AtMost(state) => format!(" if at most {:?}", ids(state)),
-        };
-        let shown = op.shown.map(|state| format!(", shows {:?}", ids(state)));
-        let token = op.token.map(|token| format!(", token {token}"));
-        format!(
-            "\n{id:2}: {}..{} at node {}: {:?}{precondition}: {:?}{}{}{}",
-            op.start,
-            op.end,
-            op.node,
-            op.effect,
-            op.status,
-            shown.unwrap_or_default(),
-            token.unwrap_or_default(),
-            op.errors
-        )
+    history
+        .iter()
+        .enumerate()
+        .map(|(id, op)| describe_op(id, op))
+        .collect()
+}
+
+fn describe_op(id: usize, op: &Op) -> String {
+    let precondition = match op.precondition {
+        Precondition::Any => String::new(),
+        Precondition::Is(state) => format!(" if {:?}", ids(state)),
+        Precondition::AtMost(state) => format!(" if at most {:?}", ids(state)),
     };
-    history.iter().enumerate().map(line).collect()
+    let shown = op.shown.map(|state| format!(", shows {:?}", ids(state)));
+    let token = op.token.map(|token| format!(", token {token}"));
+    format!(
+        "\n{id:2}: {}..{} at node {}: {:?}{precondition}: {:?}{}{}{}",
+        op.start,
+        op.end,
+        op.node,
+        op.effect,
+        op.status,
+        shown.unwrap_or_default(),
+        token.unwrap_or_default(),
+        op.errors
+    )
 }

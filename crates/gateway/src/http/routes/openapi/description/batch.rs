@@ -79,7 +79,7 @@ struct BatchOperation {
     #[schema(required = false)]
     remove: Vec<String>,
     /// For `change`: see `MapOperation`.
-    #[schema(required = false, schema_with = typed::fields)]
+    #[schema(required = false, schema_with = typed::map_schema)]
     update: (),
     /// For `change`: operation id for deduplicating retries.
     #[schema(required = false, min_length = 1, max_length = 128)]
@@ -119,7 +119,7 @@ struct BatchResult {
     #[schema(required = false)]
     r#type: quorate_protocol::BucketKind,
     /// CRDT value.
-    #[schema(required = false, schema_with = typed::any_value)]
+    #[schema(required = false, schema_with = typed::any_value_schema)]
     value: (),
     /// CRDT expiry time in UTC. Absent without a TTL.
     #[schema(required = false, format = DateTime)]

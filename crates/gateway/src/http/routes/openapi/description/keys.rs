@@ -218,7 +218,7 @@ struct Item {
     #[schema(required = false)]
     r#type: quorate_protocol::BucketKind,
     /// CRDT value.
-    #[schema(required = false, schema_with = typed::any_value)]
+    #[schema(required = false, schema_with = typed::any_value_schema)]
     value: (),
     /// CRDT expiry time in UTC. Absent without a TTL.
     #[schema(required = false, format = DateTime)]

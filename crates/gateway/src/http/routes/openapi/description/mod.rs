@@ -1,21 +1,21 @@
 //! Describes the HTTP API, for the OpenAPI document.
 //!
-//! The routing table is not that of axum, because keys may contain anything (`table`). So each
-//! operation is described by an empty function with `#[utoipa::path]`, in the file of its topic:
-//! [`keys`], [`batch`], [`typed`], [`locks`], [`buckets`], [`cluster`] or [`health`]. The
-//! function's name becomes the method's name in generated clients.
+//! The gateway has its own routing table (`table`) instead of axum's, because keys may contain any
+//! character. Each operation is therefore described by an empty function with `#[utoipa::path]`, in
+//! the module for its topic: [`keys`], [`batch`], [`typed`], [`locks`], [`buckets`], [`cluster`] or
+//! [`health`]. The function name becomes the method name in generated clients.
 //!
-//! After a change of the API, change the description too:
+//! When you change the API, update the description too:
 //!
 //! - A new route: write such a function, and add it to `paths` of [`Api`].
 //! - A new status: add it to the `responses` of each operation that returns it. If it has a problem
 //!   document, add it to the list of the operation in [`problems`], or to [`CLIENT_CHECKS`] if any
 //!   route can return it.
-//! - A new query parameter: the compiler demands its description in [`parameters`].
+//! - A new query parameter: describe it in [`parameters`], which the compiler enforces.
 //!
 //! Then `QUORATE_UPDATE_DOCS=1 cargo test -p quorate-gateway the_documentation` writes the document
-//! and its rendering to `docs/reference`. The tests of the API compare every response that they get
-//! with the document.
+//! and its Markdown rendering to `docs/reference`. The API tests validate every response against
+//! the document.
 #![expect(dead_code, reason = "these functions and types only describe the API")]
 
 mod batch;
@@ -40,17 +40,17 @@ use super::PATH;
 
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/");
 
-/// The statuses of every operation that checks who its client is.
+/// The error statuses that any authenticated operation can return.
 const CLIENT_CHECKS: [u16; 5] = [401, 403, 421, 429, 503];
 
-/// The statuses of every operation, for inputs that it does not take.
+/// The error statuses that any operation can return for unsupported input.
 const INPUT_CHECKS: [u16; 2] = [400, 422];
 
-/// The only one of [`HEADERS`] that no problem has.
+/// The only one of [`HEADERS`] that never appears in error responses.
 const FENCING_TOKEN: &str = "Quorate-Fencing-Token";
 
-/// The headers that any response may have. The second member names a parameter: only operations
-/// with this parameter return the header.
+/// The common response headers, as (name, parameter, description). If a parameter is given, only
+/// operations that accept it return the header.
 const HEADERS: [(&str, Option<&str>, &str); 5] = [
     (
         "Quorate-Request-Id",
@@ -74,7 +74,7 @@ const HEADERS: [(&str, Option<&str>, &str); 5] = [
     ),
     (
         FENCING_TOKEN,
-        // All requests for keys have this parameter, and listings do not.
+        // All single-key requests accept this parameter, and listings do not.
         Some("degraded"),
         "Fencing token for a write to a linearizable bucket. Strictly increasing per key.",
     ),
@@ -130,8 +130,8 @@ const DESCRIPTION: &str = "Any node can serve any request.\n\n- Errors are probl
         problems::ProblemDocument,
         quorate_protocol::Quorum,
         quorate_protocol::OptionalQuorum,
-        // A node's status contains these. utoipa does not find them, because the schema of the
-        // status is not derived.
+        // These types are part of a node's status. utoipa cannot discover them, because the status
+        // schema is not derived.
         quorate_protocol::CertificateValidity,
         quorate_protocol::MaintenanceStatus,
         quorate_protocol::PendingHints,
@@ -192,7 +192,7 @@ fn all_schemas_are_defined() {
     }
 }
 
-/// Adds what all operations have in common.
+/// Adds the responses, headers and security scheme that all operations share.
 struct CommonFieldsModifier;
 
 impl Modify for CommonFieldsModifier {
@@ -211,9 +211,9 @@ impl Modify for CommonFieldsModifier {
         }
         for item in api.paths.paths.values_mut() {
             for operation in operations(item) {
-                complete(operation);
+                add_common_responses(operation);
             }
-            item.head = item.get.as_ref().map(head_of);
+            item.head = item.get.as_ref().map(derive_head_operation);
         }
         components.parameters = share_parameters(api.paths.paths.values_mut());
     }
@@ -230,15 +230,16 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = &mut Operation> {
     all.into_iter().flatten()
 }
 
-/// Adds the problems that every client may get, and the headers that the client can ask for.
-fn complete(operation: &mut Operation) {
+/// Adds the common error responses, and the response headers that the operation's parameters
+/// enable.
+fn add_common_responses(operation: &mut Operation) {
     let responses = &mut operation.responses.responses;
     responses.extend(problems::references(&INPUT_CHECKS));
     // Only the public operations set `security`. They need no token, so their list is empty.
     if operation.security.is_none() {
         responses.extend(problems::references(&CLIENT_CHECKS));
     }
-    let given: Vec<&str> = operation
+    let parameter_names: Vec<&str> = operation
         .parameters
         .iter()
         .flatten()
@@ -249,9 +250,11 @@ fn complete(operation: &mut Operation) {
         .collect();
     for response in responses.values_mut() {
         if let RefOr::T(response) = response {
-            for (name, asked_by, _) in HEADERS {
-                if asked_by.is_none_or(|parameter| given.contains(&parameter)) {
-                    response.headers.insert(name.to_owned(), header(name));
+            for (name, enabled_by, _) in HEADERS {
+                if enabled_by.is_none_or(|parameter| parameter_names.contains(&parameter)) {
+                    response
+                        .headers
+                        .insert(name.to_owned(), header_reference(name));
                 }
             }
         }
@@ -259,15 +262,15 @@ fn complete(operation: &mut Operation) {
 }
 
 /// A reference to one of [`HEADERS`].
-fn header(name: &str) -> RefOr<Header> {
+fn header_reference(name: &str) -> RefOr<Header> {
     RefOr::Ref(Ref::new(format!("#/components/headers/{name}")))
 }
 
-/// The `HEAD` operation that belongs to a `GET`.
-fn head_of(get: &Operation) -> Operation {
+/// Derives the `HEAD` operation from a `GET` operation.
+fn derive_head_operation(get: &Operation) -> Operation {
     let mut head = get.clone();
-    let id = get.operation_id.as_deref().unwrap_or_default();
-    let id = id.strip_prefix("get_").unwrap_or(id);
+    let get_id = get.operation_id.as_deref().unwrap_or_default();
+    let id = get_id.strip_prefix("get_").unwrap_or(get_id);
     head.operation_id = Some(format!("head_{id}"));
     head.description = Some("Like `GET`, without the body.".to_owned());
     for response in head.responses.responses.values_mut() {
@@ -278,30 +281,28 @@ fn head_of(get: &Operation) -> Operation {
     head
 }
 
-/// Moves each parameter that several operations have in the same form into the components. Each of
-/// these operations then refers to it.
+/// Moves parameters that several operations define identically into `components`, and replaces each
+/// use with a reference.
 fn share_parameters<'a>(
     items: impl Iterator<Item = &'a mut PathItem>,
 ) -> BTreeMap<String, RefOr<Parameter>> {
-    let mut places: BTreeMap<String, Vec<&mut RefOr<Parameter>>> = BTreeMap::new();
-    for place in items
+    let mut uses: BTreeMap<String, Vec<&mut RefOr<Parameter>>> = BTreeMap::new();
+    for usage in items
         .flat_map(operations)
         .flat_map(|operation| operation.parameters.iter_mut().flatten())
     {
-        if let RefOr::T(parameter) = &*place {
-            places
-                .entry(parameter.name.clone())
-                .or_default()
-                .push(place);
+        if let RefOr::T(parameter) = &*usage {
+            uses.entry(parameter.name.clone()).or_default().push(usage);
         }
     }
-    places.retain(|_, places| places.len() > 1 && places.iter().all(|place| **place == *places[0]));
-    let share = |(name, places): (String, Vec<&mut RefOr<Parameter>>)| {
-        let shared = places[0].clone();
-        for place in places {
-            *place = RefOr::Ref(Ref::new(format!("#/components/parameters/{name}")));
+    uses.retain(|_, uses| uses.len() > 1 && uses.iter().all(|usage| **usage == *uses[0]));
+    let mut shared = BTreeMap::new();
+    for (name, uses) in uses {
+        let definition = uses[0].clone();
+        for usage in uses {
+            *usage = RefOr::Ref(Ref::new(format!("#/components/parameters/{name}")));
         }
-        (name, shared)
-    };
-    places.into_iter().map(share).collect()
+        shared.insert(name, definition);
+    }
+    shared
 }

@@ -110,20 +110,21 @@ queries!(Get Put Delete List Change Expire Batch Acquire Renew Release);
 
 /// The parameters that the gateway accepts in the query of an operation.
 fn query(operation: Operation) -> Vec<Parameter> {
-    let describe = |(name, text): (ParamName, &str)| {
-        let (schema, description) = describe(name);
-        ParameterBuilder::new()
-            .name(text)
-            .parameter_in(ParameterIn::Query)
-            .required(match name {
-                ParamName::LockId => Required::True,
-                _ => Required::False,
-            })
-            .description(Some(description))
-            .schema(Some(schema))
-            .build()
-    };
-    params::accepted(operation).map(describe).collect()
+    params::accepted_by(operation)
+        .map(|(name, text)| {
+            let (schema, description) = describe(name);
+            ParameterBuilder::new()
+                .name(text)
+                .parameter_in(ParameterIn::Query)
+                .required(match name {
+                    ParamName::LockId => Required::True,
+                    _ => Required::False,
+                })
+                .description(Some(description))
+                .schema(Some(schema))
+                .build()
+        })
+        .collect()
 }
 
 /// A time to live in a JSON document.

@@ -1,4 +1,4 @@
-//! The responses with a problem document, one for each status.
+//! The error responses (problem documents), one per status.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 use utoipa::openapi::{Content, HeaderBuilder, Ref, RefOr, Response, ResponseBuilder};
 use utoipa::{IntoResponses, ToSchema};
 
-use super::{FENCING_TOKEN, HEADERS, header};
+use super::{FENCING_TOKEN, HEADERS, header_reference};
 use crate::http::problem::ProblemKind;
 
-/// Declares a type for `responses(…)` of each operation, which stands for its problem documents.
+/// Declares one type per operation, which lists its error statuses for utoipa's `responses(…)`.
 macro_rules! problems {
     ($($name:ident: $($status:literal)*;)*) => {$(
         pub(super) struct $name;
@@ -55,7 +55,7 @@ problems! {
 #[schema(as = Problem)]
 pub(super) struct ProblemDocument {
     /// Problem type.
-    #[schema(schema_with = kinds)]
+    #[schema(schema_with = problem_type_schema)]
     r#type: String,
     /// Human-readable summary of the problem type.
     title: String,
@@ -116,33 +116,38 @@ pub(super) struct ProblemDocument {
     explain: Explanation,
 }
 
-fn kinds() -> Object {
-    let urn = |kind: ProblemKind| format!("urn:quorate:problem:{}", kind.describe().1);
+fn problem_type_schema() -> Object {
+    let urns = ProblemKind::ALL
+        .iter()
+        .map(|kind| format!("urn:quorate:problem:{}", kind.describe().1));
     ObjectBuilder::new()
         .schema_type(Type::String)
         .description(Some("Problem type."))
-        .enum_values(Some(ProblemKind::ALL.iter().copied().map(urn)))
+        .enum_values(Some(urns))
         .build()
 }
 
-/// The responses with these statuses.
+/// Returns references to the shared error responses with these statuses.
 pub(super) fn references(statuses: &[u16]) -> BTreeMap<String, RefOr<Response>> {
-    let reference = |status: &u16| {
-        let name = StatusCode::from_u16(*status).map_or_else(|_| status.to_string(), name);
-        (status.to_string(), Ref::from_response_name(name).into())
-    };
-    statuses.iter().map(reference).collect()
+    statuses
+        .iter()
+        .map(|status| {
+            let name =
+                StatusCode::from_u16(*status).map_or_else(|_| status.to_string(), component_name);
+            (status.to_string(), Ref::from_response_name(name).into())
+        })
+        .collect()
 }
 
 /// The name of the component for a status, such as `BadRequest`.
-fn name(status: StatusCode) -> String {
+fn component_name(status: StatusCode) -> String {
     status
         .canonical_reason()
         .unwrap_or_default()
         .replace(' ', "")
 }
 
-/// One response for each status. Its description lists the kinds of problems with this status.
+/// Builds one response per status, whose description lists the problem kinds with that status.
 pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
     let mut kinds: BTreeMap<StatusCode, Vec<String>> = BTreeMap::new();
     for &kind in ProblemKind::ALL {
@@ -154,7 +159,8 @@ pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
         let text = format!("`{slug}`: {title}.");
         kinds.entry(status).or_default().push(text);
     }
-    let response = |(status, kinds): (StatusCode, Vec<String>)| {
+    let mut responses = BTreeMap::new();
+    for (status, kinds) in kinds {
         let content = Content::new(Some(Ref::from_schema_name("Problem")));
         let mut response = ResponseBuilder::new()
             .description(kinds.join(" "))
@@ -162,10 +168,12 @@ pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
             .build();
         for (name, ..) in HEADERS {
             if name != FENCING_TOKEN {
-                response.headers.insert(name.to_owned(), header(name));
+                response
+                    .headers
+                    .insert(name.to_owned(), header_reference(name));
             }
         }
-        let own: &[(&str, &str)] = match status {
+        let status_headers: &[(&str, &str)] = match status {
             StatusCode::UNAUTHORIZED => &[("WWW-Authenticate", "`Bearer`")],
             StatusCode::NOT_FOUND => &[(
                 "Quorate-Context",
@@ -185,13 +193,13 @@ pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
             }
             _ => &[],
         };
-        for (name, description) in own {
+        for (name, description) in status_headers {
             let header = HeaderBuilder::new().description(Some(*description));
             response
                 .headers
                 .insert((*name).to_owned(), header.build().into());
         }
-        (name(status), response.into())
-    };
-    kinds.into_iter().map(response).collect()
+        responses.insert(component_name(status), response.into());
+    }
+    responses
 }

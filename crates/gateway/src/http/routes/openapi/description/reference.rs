@@ -4,27 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 
-/// A type with more words is only called a string.
+/// An enum with more variants than this is documented simply as a string.
 const WORDS_MAX: usize = 8;
 
-/// The names and contents of the pages: two for the requests, and three for their documents.
+/// Returns the file names and contents of the pages: two for requests, and three for JSON schemas.
 pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
-    let mut about_data = BTreeSet::new();
-    let operations = object(&document["paths"]).flat_map(|(_, path)| object(path));
+    let mut data_references = BTreeSet::new();
+    let operations = object_entries(&document["paths"]).flat_map(|(_, path)| object_entries(path));
     for (_, operation) in operations.filter(|(_, operation)| operation["tags"][0] != "cluster") {
-        collect_references(document, operation, &mut about_data);
+        collect_references(document, operation, &mut data_references);
     }
-    let (requests, locks) = requests(document);
+    let (main_page, locks) = render_request_pages(document);
     let mut pages = vec![
-        ("http.md", requests),
+        ("http.md", main_page),
         ("http-data.md", introduction("keys and buckets")),
         ("http-cluster.md", introduction("cluster")),
         ("http-layouts.md", introduction("layouts")),
         ("http-locks.md", locks),
     ];
     let mut links = vec![("http.md", "problems".to_owned())];
-    for (name, schema) in object(&document["components"]["schemas"]) {
-        let is_data = about_data.contains(format!("#/components/schemas/{name}").as_str());
+    for (name, schema) in object_entries(&document["components"]["schemas"]) {
+        let is_data = data_references.contains(format!("#/components/schemas/{name}").as_str());
         let topic = match name.as_str() {
             _ if is_data => 1,
             "NodeProgress" | "NodePlan" => 3,
@@ -35,9 +35,9 @@ pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
         *page += &format!("\n## {name}\n\n{}", describe_schema(document, schema));
         links.push((*file, name.to_lowercase()));
     }
-    // `type_of` links to a section of the same page. Add the file if the section is elsewhere.
-    for (own, page) in &mut pages {
-        for (file, anchor) in links.iter().filter(|(file, _)| file != own) {
+    // `describe_type` emits same-page links. Add the file name if the section is on another page.
+    for (current_file, page) in &mut pages {
+        for (file, anchor) in links.iter().filter(|(file, _)| file != current_file) {
             *page = page.replace(&format!("(#{anchor})"), &format!("({file}#{anchor})"));
         }
     }
@@ -51,19 +51,19 @@ fn introduction(topic: &str) -> String {
     )
 }
 
-/// Adds all references that can be reached from `value`.
+/// Collects all schema references that are reachable from `value`.
 fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTreeSet<&'a str>) {
     if value["$ref"].as_str().is_some_and(|to| found.insert(to)) {
         collect_references(document, resolve(document, value), found);
     }
-    let members = object(value).map(|(_, member)| member);
+    let members = object_entries(value).map(|(_, member)| member);
     for inner in members.chain(value.as_array().into_iter().flatten()) {
         collect_references(document, inner, found);
     }
 }
 
-/// The main page, and the page about locks.
-fn requests(document: &Json) -> (String, String) {
+/// Renders the main page and the lock page.
+fn render_request_pages(document: &Json) -> (String, String) {
     let mut locks =
         "# HTTP lock API\n\nThis generated page is part of the [HTTP reference](http.md).\n\n## \
          Locks\n"
@@ -73,29 +73,29 @@ fn requests(document: &Json) -> (String, String) {
          which every node serves at\n`/openapi.json`. See [the guides](../using/keys.md) for \
          usage. JSON schemas are listed\nseparately for [keys and buckets](http-data.md), [the \
          cluster](http-cluster.md) and\n[layouts](http-layouts.md).\n\n{}\n",
-        text(&document["info"]["description"])
+        str_or_empty(&document["info"]["description"])
     );
     page += "\nCommon response headers:\n\n| header | description |\n|---|---|\n";
-    for (name, header) in object(&document["components"]["headers"]) {
-        page += &row([&code(name), &about(header)]);
+    for (name, header) in object_entries(&document["components"]["headers"]) {
+        page += &table_row([&inline_code(name), &description_cell(header)]);
     }
-    // All operations share the problems, by status.
+    // Error responses are shared by all operations, and keyed by status.
     let mut problems = BTreeMap::new();
     for tag in document["tags"].as_array().unwrap() {
-        page += &format!("\n## {}\n", text(&tag["description"]));
+        page += &format!("\n## {}\n", str_or_empty(&tag["description"]));
         let section = if tag["name"] == "locks" {
             page += "\nSee the [HTTP lock API](http-locks.md).\n";
             &mut locks
         } else {
             &mut page
         };
-        for (path, operations) in object(&document["paths"]) {
+        for (path, operations) in object_entries(&document["paths"]) {
             for method in ["get", "put", "post", "delete"] {
                 let operation = &operations[method];
                 if operation["tags"][0] == tag["name"] {
-                    let summary = text(&operation["summary"]);
+                    let summary = str_or_empty(&operation["summary"]);
                     *section += &format!("\n### {summary}\n\n`{} {path}`\n", method.to_uppercase());
-                    *section += &describe(document, operation, &mut problems);
+                    *section += &describe_operation(document, operation, &mut problems);
                 }
             }
         }
@@ -103,7 +103,7 @@ fn requests(document: &Json) -> (String, String) {
     page += "\n## Problems\n\nEvery problem `type` has the prefix `urn:quorate:problem:`.\n\n| \
          status | types |\n|---|---|\n";
     for (status, problem) in problems {
-        page += &row([status, &about(problem).replace(". `", ".<br>`")]);
+        page += &table_row([status, &description_cell(problem).replace(". `", ".<br>`")]);
     }
     (page, locks)
 }
@@ -111,16 +111,20 @@ fn requests(document: &Json) -> (String, String) {
 fn describe_schema(document: &Json, schema: &Json) -> String {
     let mut members = String::new();
     for (name, member) in properties(document, schema) {
-        members += &row([&code(name), &type_of(member), &about(member)]);
+        members += &table_row([
+            &inline_code(name),
+            &describe_type(member),
+            &description_cell(member),
+        ]);
     }
     let content = match members.as_str() {
-        "" => format!("Type: {}.\n", type_of(schema)),
+        "" => format!("Type: {}.\n", describe_type(schema)),
         members => format!("| field | type | description |\n|---|---|---|\n{members}"),
     };
-    format!("{}\n\n{content}", text(&schema["description"]))
+    format!("{}\n\n{content}", str_or_empty(&schema["description"]))
 }
 
-fn describe<'a>(
+fn describe_operation<'a>(
     document: &'a Json,
     operation: &'a Json,
     problems: &mut BTreeMap<&'a String, &'a Json>,
@@ -132,9 +136,14 @@ fn describe<'a>(
     if let Some(parameters) = operation["parameters"].as_array() {
         part += "\n| parameter | in | type | description |\n|---|---|---|---|\n";
         for parameter in parameters.iter().map(|given| resolve(document, given)) {
-            let [name, place] = [&parameter["name"], &parameter["in"]].map(text);
-            let kind = type_of(&parameter["schema"]);
-            part += &row([&code(name), place, &kind, &about(parameter)]);
+            let [name, location] = [&parameter["name"], &parameter["in"]].map(str_or_empty);
+            let kind = describe_type(&parameter["schema"]);
+            part += &table_row([
+                &inline_code(name),
+                location,
+                &kind,
+                &description_cell(parameter),
+            ]);
         }
     }
     if let Some(body) = media_types(&operation["requestBody"]) {
@@ -142,32 +151,40 @@ fn describe<'a>(
     }
     part += "\n| status | response |\n|---|---|\n";
     let mut problem_statuses = Vec::new();
-    for (status, response) in object(&operation["responses"]) {
+    for (status, response) in object_entries(&operation["responses"]) {
         if response["$ref"].is_string() {
             problems.insert(status, resolve(document, response));
             problem_statuses.push(status.as_str());
             continue;
         }
-        let mut lines = vec![about(response)];
+        let mut lines = vec![description_cell(response)];
         lines.extend(media_types(response));
-        // The other headers are in the table for any response.
-        let own = object(&response["headers"]).filter(|(_, header)| header["$ref"].is_null());
-        lines.extend(own.map(|(name, header)| format!("`{name}`: {}", about(header))));
-        part += &row([status, &lines.join("<br>")]);
+        // Referenced headers are already listed in the table of common response headers.
+        let inline_headers =
+            object_entries(&response["headers"]).filter(|(_, header)| header["$ref"].is_null());
+        lines.extend(
+            inline_headers.map(|(name, header)| format!("`{name}`: {}", description_cell(header))),
+        );
+        part += &table_row([status, &lines.join("<br>")]);
     }
     if !problem_statuses.is_empty() {
-        part += &row([&problem_statuses.join(", "), "A [problem](#problems)."]);
+        part += &table_row([&problem_statuses.join(", "), "A [problem](#problems)."]);
     }
     part
 }
 
 /// The media types of a request or a response, if it has a body.
 fn media_types(message: &Json) -> Option<String> {
-    let media_type = |(name, content): (&String, &Json)| match &content["schema"]["$ref"] {
-        Json::Null => code(name),
-        _ => format!("{} ({})", code(name), type_of(&content["schema"])),
-    };
-    let all: Vec<String> = object(&message["content"]).map(media_type).collect();
+    let all: Vec<String> = object_entries(&message["content"])
+        .map(|(name, content)| match &content["schema"]["$ref"] {
+            Json::Null => inline_code(name),
+            _ => format!(
+                "{} ({})",
+                inline_code(name),
+                describe_type(&content["schema"])
+            ),
+        })
+        .collect();
     (!all.is_empty()).then(|| format!("Body: {}.", all.join(", ")))
 }
 
@@ -175,25 +192,34 @@ fn media_types(message: &Json) -> Option<String> {
 fn properties<'a>(document: &'a Json, schema: &'a Json) -> BTreeMap<&'a String, &'a Json> {
     let parts = schema["allOf"].as_array().into_iter().flatten();
     let inner = parts.flat_map(|part| properties(document, resolve(document, part)));
-    object(&schema["properties"]).chain(inner).collect()
+    object_entries(&schema["properties"]).chain(inner).collect()
 }
 
-/// The type of a value, in words.
-fn type_of(schema: &Json) -> String {
-    let any = |of: &[Json], name: &dyn Fn(&Json) -> String| {
-        of.iter().map(name).collect::<Vec<_>>().join(" or ")
+/// Describes a schema's type in Markdown.
+fn describe_type(schema: &Json) -> String {
+    let join_alternatives = |alternatives: &[Json], name: &dyn Fn(&Json) -> String| {
+        alternatives
+            .iter()
+            .map(name)
+            .collect::<Vec<_>>()
+            .join(" or ")
     };
-    if let Some(name) = text(&schema["$ref"]).rsplit_once('/').map(|(_, name)| name) {
+    if let Some(name) = str_or_empty(&schema["$ref"])
+        .rsplit_once('/')
+        .map(|(_, name)| name)
+    {
         return format!("[{name}](#{})", name.to_lowercase());
     }
     match (&schema["enum"], &schema["oneOf"], &schema["type"]) {
-        (Json::Array(words), ..) if words.len() <= WORDS_MAX => any(words, &|w| code(text(w))),
-        (_, Json::Array(variants), _) => any(variants, &type_of),
-        (.., Json::Array(types)) => any(types, &|one| {
-            type_of(&serde_json::json!({"type": one, "items": schema["items"]}))
+        (Json::Array(words), ..) if words.len() <= WORDS_MAX => {
+            join_alternatives(words, &|w| inline_code(str_or_empty(w)))
+        }
+        (_, Json::Array(variants), _) => join_alternatives(variants, &describe_type),
+        (.., Json::Array(types)) => join_alternatives(types, &|name| {
+            describe_type(&serde_json::json!({"type": name, "items": schema["items"]}))
         }),
         (.., Json::String(name)) if name == "array" => {
-            format!("list of {}", type_of(&schema["items"]))
+            format!("list of {}", describe_type(&schema["items"]))
         }
         (.., Json::String(name)) => name.clone(),
         _ => "any".to_owned(),
@@ -207,20 +233,20 @@ fn resolve<'a>(document: &'a Json, value: &'a Json) -> &'a Json {
     }
 }
 
-fn object(value: &Json) -> impl Iterator<Item = (&String, &Json)> {
+fn object_entries(value: &Json) -> impl Iterator<Item = (&String, &Json)> {
     value.as_object().into_iter().flatten()
 }
 
-fn text(value: &Json) -> &str {
+fn str_or_empty(value: &Json) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn code(text: &str) -> String {
+fn inline_code(text: &str) -> String {
     format!("`{text}`")
 }
 
-/// The description of something, as a cell of a table, which has only one line.
-fn about(described: &Json) -> String {
+/// Returns the `description` of an OpenAPI object as a single-line Markdown table cell.
+fn description_cell(described: &Json) -> String {
     let variants = described["oneOf"].as_array().into_iter().flatten();
     let mut all = std::iter::once(described).chain(variants);
     let description = all.find_map(|described| described["description"].as_str());
@@ -228,6 +254,6 @@ fn about(described: &Json) -> String {
     lines.replace('\n', " ").replace('|', "\\|")
 }
 
-fn row<const N: usize>(cells: [&str; N]) -> String {
+fn table_row<const N: usize>(cells: [&str; N]) -> String {
     format!("| {} |\n", cells.join(" | "))
 }

@@ -53,16 +53,16 @@ macro_rules! values {
 
 values! {
     /// A counter.
-    CounterValue CounterKind::Counter number
+    CounterValue CounterKind::Counter counter_schema
     /// A set.
-    SetValue SetKind::Set elements
+    SetValue SetKind::Set set_schema
     /// A map.
-    MapValue MapKind::Map fields
+    MapValue MapKind::Map map_schema
     /// A Redis value. Only Redis clients can modify it.
-    RedisValue RedisKind::Redis redis
+    RedisValue RedisKind::Redis redis_schema
 }
 
-fn number() -> OneOfBuilder {
+fn counter_schema() -> OneOfBuilder {
     OneOfBuilder::new()
         .description(Some(
             "Counter value, encoded as a decimal string if it exceeds 64 bits.",
@@ -71,14 +71,14 @@ fn number() -> OneOfBuilder {
         .item(ObjectBuilder::new().schema_type(Type::String))
 }
 
-fn elements() -> ArrayBuilder {
+fn set_schema() -> ArrayBuilder {
     ArrayBuilder::new()
         .description(Some("Set elements, sorted."))
         .items(ObjectBuilder::new().schema_type(Type::String))
 }
 
 /// An arbitrary JSON object.
-pub(super) fn fields() -> ObjectBuilder {
+pub(super) fn map_schema() -> ObjectBuilder {
     ObjectBuilder::new()
         .schema_type(Type::Object)
         .description(Some(
@@ -87,7 +87,7 @@ pub(super) fn fields() -> ObjectBuilder {
         .additional_properties(Some(AdditionalProperties::FreeForm(true)))
 }
 
-fn redis() -> ObjectBuilder {
+fn redis_schema() -> ObjectBuilder {
     let text = || ObjectBuilder::new().schema_type(Type::String);
     let texts = || ArrayBuilder::new().items(text());
     let by_name = || ObjectBuilder::new().additional_properties(Some(text()));
@@ -105,11 +105,11 @@ fn redis() -> ObjectBuilder {
 }
 
 /// The value of a counter, set or map.
-pub(super) fn any_value() -> OneOfBuilder {
-    number()
+pub(super) fn any_value_schema() -> OneOfBuilder {
+    counter_schema()
         .description(Some("Value of a counter, set, map or Redis key."))
-        .item(elements())
-        .item(fields())
+        .item(set_schema())
+        .item(map_schema())
 }
 
 /// A CRDT operation. Must match the bucket kind.
@@ -167,7 +167,7 @@ struct SetOperation {
 struct MapOperation {
     /// Updates by field name. Each name has a type suffix: `_counter`, `_set`, `_map`, `_flag` or
     /// `_register`.
-    #[schema(schema_with = fields)]
+    #[schema(schema_with = map_schema)]
     update: (),
     /// The names of the fields to remove.
     #[schema(required = false)]

@@ -1,21 +1,31 @@
-//! `quorate sim`
+//! The `quorate-sim` binary, which runs a range of seeds in parallel.
+//!
+//! It is separate from `quorate`, so that the production binary contains neither the simulator nor
+//! its deliberate defects.
 
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
 use quorate_sim::{Profile, Report};
 use serde_json::json;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::failure::Failure;
-use crate::output::{self, Format};
+/// The same allocator as in `quorate`, because the simulated nodes allocate as real ones do.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The interval between two lines of progress.
+/// The interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Run deterministic cluster simulations
@@ -23,14 +33,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Prints a line for each seed that fails, with the command to replay it. The exit code is 1 if any
 /// seed failed. Every tenth seed runs twice, to check that both runs are identical. With a single
 /// seed, all violations are printed, and `--log quorate_node=debug` prints the logs of its nodes.
-#[derive(clap::Args)]
-pub(crate) struct SimArgs {
+#[derive(Parser)]
+#[command(name = "quorate-sim", version)]
+struct SimArgs {
     /// Seeds to run: A..B (exclusive), A..=B, A, or A.. with --hours
     #[arg(long, value_name = "A..B")]
     seeds: SeedRange,
 
     /// Stop starting new seeds after this many hours, such as 0.5
-    #[arg(long, value_name = "H", value_parser = hours)]
+    #[arg(long, value_name = "H", value_parser = parse_hours)]
     hours: Option<Duration>,
 
     /// Simulation profile, which sets the run length and fault types
@@ -44,14 +55,44 @@ pub(crate) struct SimArgs {
     /// Write the history of a single seed to this file, with one line of JSON per operation
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
+
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Format,
+
+    /// Log filter: a level, or directives such as `info,quorate_node=debug`
+    // Off by default, because injected faults make the nodes log warnings.
+    #[arg(
+        long,
+        value_name = "FILTER",
+        env = "QUORATE_LOG",
+        default_value = "off"
+    )]
+    log: Targets,
+}
+
+/// The format of the results on standard output.
+#[derive(Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+enum Format {
+    /// Human-readable text
+    #[default]
+    Table,
+    /// One JSON document
+    Json,
 }
 
 /// A range of seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SeedRange {
     first: u64,
-    /// The first seed after the range. `None` if the range has no end.
+    /// The exclusive upper bound. `None` if the range is unbounded.
     end: Option<u64>,
+}
+
+impl SeedRange {
+    fn is_single(self) -> bool {
+        self.end.is_some_and(|end| end - self.first == 1)
+    }
 }
 
 impl FromStr for SeedRange {
@@ -82,7 +123,7 @@ impl FromStr for SeedRange {
     }
 }
 
-fn hours(text: &str) -> Result<Duration, String> {
+fn parse_hours(text: &str) -> Result<Duration, String> {
     let hours: f64 = text
         .parse()
         .map_err(|_| "expected a number of hours, such as 2 or 0.5".to_owned())?;
@@ -95,7 +136,7 @@ struct SeedFailure {
     violations: Vec<String>,
 }
 
-/// The totals of all seeds.
+/// Totals across all seeds.
 #[derive(Default)]
 struct RunSummary {
     seeds: u64,
@@ -105,26 +146,53 @@ struct RunSummary {
     failed: Vec<SeedFailure>,
 }
 
+fn main() -> ExitCode {
+    let args = SimArgs::parse();
+    if let Err(message) = args.validate() {
+        SimArgs::command()
+            .error(ErrorKind::ArgumentConflict, message)
+            .exit();
+    }
+    // The span that adds the virtual time to each line has level `ERROR`, hence this default.
+    let default_level = args.log.default_level().unwrap_or(LevelFilter::ERROR);
+    let log_lines = tracing_subscriber::fmt::layer()
+        .with_writer(io::stderr)
+        .with_ansi(io::stderr().is_terminal());
+    tracing_subscriber::registry()
+        .with(args.log.clone().with_default(default_level))
+        .with(log_lines)
+        .init();
+    match args.run() {
+        Ok(totals) if totals.failed.is_empty() => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::FAILURE,
+        Err(error) => {
+            print_stderr(&format!("error: {error}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
 impl SimArgs {
-    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let SeedRange { first, end } = self.seeds;
-        if end.is_none() && self.hours.is_none() {
-            return Err(Failure::Usage(
-                "an unbounded seed range requires --hours".to_owned(),
-            ));
+    /// Rejects invalid combinations of arguments.
+    fn validate(&self) -> Result<(), &'static str> {
+        if self.seeds.end.is_none() && self.hours.is_none() {
+            return Err("an unbounded seed range requires --hours");
         }
-        let single = end == Some(first + 1);
-        if self.history.is_some() && !single {
-            return Err(Failure::Usage(
-                "--history requires a single seed".to_owned(),
-            ));
+        if self.history.is_some() && !self.seeds.is_single() {
+            return Err("--history requires a single seed");
         }
-        let began = Instant::now();
-        let totals = self.campaign(began, format, single)?;
+        Ok(())
+    }
+
+    /// Runs the seeds and prints their totals.
+    fn run(&self) -> io::Result<RunSummary> {
+        let first = self.seeds.first;
+        let began = wall_clock();
+        let totals = self.run_seeds(began)?;
         let elapsed = began.elapsed();
         let per_seed = elapsed.as_secs_f64() * 1000.0 / totals.seeds.max(1) as f64;
         let virtual_seconds = totals.virtual_time.as_secs_f64();
-        match format {
+        match self.output {
             Format::Json => {
                 let failed: Vec<_> = totals
                     .failed
@@ -133,11 +201,11 @@ impl SimArgs {
                         json!({
                             "seed": f.seed,
                             "violations": f.violations,
-                            "replay": self.replay(f.seed),
+                            "replay": self.replay_command(f.seed),
                         })
                     })
                     .collect();
-                output::json(&json!({
+                let document = json!({
                     "profile": self.profile.name,
                     "seeds": totals.seeds,
                     "first": first,
@@ -147,9 +215,10 @@ impl SimArgs {
                     "virtual_seconds": virtual_seconds,
                     "seconds": elapsed.as_secs_f64(),
                     "ms_per_seed": per_seed,
-                }))?;
+                });
+                print_stdout(&document.to_string())?;
             }
-            Format::Table => output::line(&format!(
+            Format::Table => print_stdout(&format!(
                 "{} seeds from {first}, {} failed; {} operations, {} successful; {:.1} virtual \
                  hours in {:.1} s, {per_seed:.1} ms per seed, {:.0} virtual seconds per second",
                 totals.seeds,
@@ -161,16 +230,11 @@ impl SimArgs {
                 virtual_seconds / elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
             ))?,
         }
-        Failure::reported_unless(totals.failed.is_empty())
+        Ok(totals)
     }
 
-    /// Runs the seeds on as many threads as there are jobs, and prints each failure as it occurs.
-    fn campaign(
-        &self,
-        began: Instant,
-        format: Format,
-        single: bool,
-    ) -> Result<RunSummary, Failure> {
+    /// Runs the seeds on `--jobs` threads, and prints each failure as it occurs.
+    fn run_seeds(&self, began: Instant) -> io::Result<RunSummary> {
         let jobs = self
             .jobs
             .or_else(|| std::thread::available_parallelism().ok())
@@ -178,8 +242,8 @@ impl SimArgs {
         let next = AtomicU64::new(self.seeds.first);
         let stop = AtomicBool::new(false);
         let next_seed = || {
-            let over = self.hours.is_some_and(|hours| began.elapsed() >= hours);
-            if over || stop.load(Ordering::Relaxed) {
+            let is_expired = self.hours.is_some_and(|hours| began.elapsed() >= hours);
+            if is_expired || stop.load(Ordering::Relaxed) {
                 return None;
             }
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -189,7 +253,8 @@ impl SimArgs {
         let (sender, reports) = mpsc::sync_channel::<Report>(jobs);
         std::thread::scope(|scope| {
             for _ in 0..jobs {
-                let (sender, next_seed) = (sender.clone(), &next_seed);
+                let sender = sender.clone();
+                let next_seed = &next_seed;
                 scope.spawn(move || {
                     while let Some(seed) = next_seed() {
                         if sender
@@ -202,36 +267,31 @@ impl SimArgs {
                 });
             }
             drop(sender);
-            let collected = self.collect(reports, format, single);
+            let collected = self.summarize_reports(reports);
             stop.store(true, Ordering::Relaxed);
             collected
         })
     }
 
-    fn collect(
-        &self,
-        reports: mpsc::Receiver<Report>,
-        format: Format,
-        single: bool,
-    ) -> Result<RunSummary, Failure> {
+    fn summarize_reports(&self, reports: mpsc::Receiver<Report>) -> io::Result<RunSummary> {
         let mut totals = RunSummary::default();
-        let mut last_progress = Instant::now();
+        let mut last_progress = wall_clock();
         for report in reports {
             totals.seeds += 1;
             totals.operations += report.operations;
             totals.succeeded += report.succeeded;
             totals.virtual_time += report.elapsed;
             if let Some(file) = &self.history {
-                let written = write_history(file, &report);
-                written
-                    .map_err(|error| Failure::io(format!("write {}", file.display()), &error))?;
+                write_history(file, &report).map_err(|error| {
+                    io::Error::other(format!("failed to write {}: {error}", file.display()))
+                })?;
             }
-            if single && format == Format::Table {
+            if self.seeds.is_single() && self.output == Format::Table {
                 print_counts(&report);
             }
             if !report.violations.is_empty() {
-                if format == Format::Table {
-                    self.print_failure(&report, single)?;
+                if self.output == Format::Table {
+                    self.print_failure(&report)?;
                 }
                 totals.failed.push(SeedFailure {
                     seed: report.seed,
@@ -239,8 +299,8 @@ impl SimArgs {
                 });
             }
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                last_progress = Instant::now();
-                output::remark(&format!(
+                last_progress = wall_clock();
+                print_stderr(&format!(
                     "    {} seeds, {} failed",
                     totals.seeds,
                     totals.failed.len()
@@ -250,45 +310,64 @@ impl SimArgs {
         Ok(totals)
     }
 
-    fn print_failure(&self, report: &Report, single: bool) -> Result<(), Failure> {
-        if single {
+    fn print_failure(&self, report: &Report) -> io::Result<()> {
+        if self.seeds.is_single() {
             return report
                 .violations
                 .iter()
-                .try_for_each(|violation| output::lines(violation));
+                .try_for_each(|violation| print_stdout(violation));
         }
-        let (first, others) = (&report.violations[0], report.violations.len() - 1);
+        let first = &report.violations[0];
+        let others = report.violations.len() - 1;
         let more = if others > 0 {
             format!(" (and {others} more)")
         } else {
             String::new()
         };
-        output::line(&format!(
+        print_stdout(&format!(
             "seed {} failed: {first}{more}; replay: {}",
             report.seed,
-            self.replay(report.seed)
+            self.replay_command(report.seed)
         ))
     }
 
-    fn replay(&self, seed: u64) -> String {
-        format!("quorate sim --seeds {seed} --profile {}", self.profile.name)
+    fn replay_command(&self, seed: u64) -> String {
+        format!("quorate-sim --seeds {seed} --profile {}", self.profile.name)
     }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only progress lines and --hours use it, never a simulation"
+)]
+fn wall_clock() -> Instant {
+    Instant::now()
+}
+
+/// Prints a result to standard output. Unlike `println!`, it does not panic if the pipe is closed.
+fn print_stdout(line: &str) -> io::Result<()> {
+    writeln!(io::stdout(), "{line}")
+}
+
+/// Prints a message to standard error, ignoring I/O errors.
+fn print_stderr(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 /// Prints the event counts of a single seed to standard error.
 fn print_counts(report: &Report) {
-    for (what, count) in &report.counts {
-        output::remark(&format!("{count:>8} {what}"));
+    for (name, count) in &report.counts {
+        print_stderr(&format!("{count:>8} {name}"));
     }
     let trace: String = report
         .trace
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    output::remark(&format!("   trace {trace}"));
+    print_stderr(&format!("   trace {trace}"));
 }
 
-fn write_history(file: &Path, report: &Report) -> std::io::Result<()> {
+fn write_history(file: &Path, report: &Report) -> io::Result<()> {
     let mut out = BufWriter::new(File::create(file)?);
     for operation in &report.history {
         writeln!(out, "{}", operation.to_json())?;
@@ -301,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_a_range() {
+    fn seed_ranges_are_parsed() {
         let seeds = |text: &str| text.parse::<SeedRange>().map(|s| (s.first, s.end));
         assert_eq!(seeds("0..1000"), Ok((0, Some(1000))));
         assert_eq!(seeds("7..=7"), Ok((7, Some(8))));
@@ -321,9 +400,9 @@ mod tests {
     }
 
     #[test]
-    fn hours_may_be_parts() {
-        assert_eq!(hours("0.5"), Ok(Duration::from_secs(1800)));
-        assert!(hours("-1").is_err());
-        assert!(hours("soon").is_err());
+    fn fractional_hours_are_accepted() {
+        assert_eq!(parse_hours("0.5"), Ok(Duration::from_secs(1800)));
+        assert!(parse_hours("-1").is_err());
+        assert!(parse_hours("soon").is_err());
     }
 }

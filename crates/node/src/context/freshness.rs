@@ -1,0 +1,125 @@
+//! Answers whether this node's replica of a vnode is current, based on the anti-entropy exchanges
+//! that it has completed and on the events that may have made it miss writes.
+//!
+//! An exchange only guarantees the writes that the peer had when the exchange began, so exchanges
+//! are recorded with their start time. None of this state is persisted: after a restart, no replica
+//! is current until it has completed new exchanges.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::VnodeId;
+use quorate_ring::NodeId;
+
+use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// The completed exchanges and possibly missed writes of all vnodes on this node.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaFreshness {
+    /// The peers whose exchanges count towards a vnode's bootstrap or recovery: those completed
+    /// since the latest layout change, and since the vnode became incomplete.
+    recovery_peers: BTreeMap<VnodeId, BTreeSet<NodeId>>,
+    /// The start of the latest comparison that found a vnode equal to a peer's replica, or made
+    /// them equal.
+    last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
+    /// For linearizable vnodes, the start of the latest completed exchange with a peer whose
+    /// replica was intact (rule L5).
+    exchanged_with_intact_at: SmallMap<(VnodeId, NodeId), Time>,
+    /// When a vnode last may have missed writes, because it rejected or dropped one, or became the
+    /// write owner.
+    missed_writes_at: SmallMap<VnodeId, Time>,
+    /// When this node last resumed from a stall. Its peers may have accepted writes without it, and
+    /// requests may arrive before it notices that its connections were closed.
+    resumed_at: Option<Time>,
+}
+
+impl ReplicaFreshness {
+    /// Whether `vnode` has been compared with `peer` since it last may have missed the peer's
+    /// writes. `peer_up_since` is when the peer last became reachable.
+    pub(super) fn is_caught_up_with(
+        &self,
+        vnode: VnodeId,
+        peer: NodeId,
+        peer_up_since: Option<Time>,
+    ) -> bool {
+        let missed_at = self.missed_writes_at.get(&vnode).copied();
+        self.last_equal_at(vnode, peer) >= peer_up_since.max(missed_at).max(self.resumed_at)
+    }
+
+    /// Returns the start of the latest completed comparison of `vnode` with `peer`.
+    pub(crate) fn last_equal_at(&self, vnode: VnodeId, peer: NodeId) -> Option<Time> {
+        self.last_equal_at.get(&(vnode, peer)).copied()
+    }
+
+    /// Whether `vnode` has completed an exchange with an intact replica on `peer` that began at
+    /// `since` or later.
+    pub(super) fn has_exchanged_with_intact(
+        &self,
+        vnode: VnodeId,
+        peer: NodeId,
+        since: Time,
+    ) -> bool {
+        self.exchanged_with_intact_at
+            .get(&(vnode, peer))
+            .is_some_and(|began| *began >= since)
+    }
+
+    /// Returns the peers whose exchanges count towards the bootstrap or recovery of `vnode`.
+    pub(super) fn recovery_peers(&self, vnode: VnodeId) -> &BTreeSet<NodeId> {
+        static NONE: BTreeSet<NodeId> = BTreeSet::new();
+        self.recovery_peers.get(&vnode).unwrap_or(&NONE)
+    }
+
+    /// Records that a comparison that started at `began` found or made the two replicas equal.
+    pub(crate) fn record_equal(&mut self, vnode: VnodeId, peer: NodeId, began: Time) {
+        self.last_equal_at.insert((vnode, peer), began);
+    }
+
+    /// Records a completed exchange with a peer whose replica was intact.
+    pub(crate) fn record_exchange_with_intact(
+        &mut self,
+        vnode: VnodeId,
+        peer: NodeId,
+        began: Time,
+    ) {
+        self.exchanged_with_intact_at.insert((vnode, peer), began);
+    }
+
+    /// Counts a completed exchange with `peer` towards the bootstrap or recovery of `vnode`.
+    pub(super) fn add_recovery_peer(&mut self, vnode: VnodeId, peer: NodeId) {
+        self.recovery_peers.entry(vnode).or_default().insert(peer);
+    }
+
+    /// Records that `vnode` may lack writes from before `now`.
+    pub(crate) fn record_missed_writes(&mut self, vnode: VnodeId, now: Time) {
+        self.missed_writes_at.insert(vnode, now);
+    }
+
+    /// Records the end of a stall. Every vnode may lack writes from before `now`.
+    pub(super) fn record_stall(&mut self, now: Time) {
+        self.resumed_at = Some(now);
+    }
+
+    /// Stops counting earlier exchanges towards the bootstrap or recovery of `vnode`.
+    pub(super) fn reset_recovery(&mut self, vnode: VnodeId) {
+        self.recovery_peers.remove(&vnode);
+    }
+
+    /// Stops counting earlier exchanges towards the bootstrap or recovery of any vnode.
+    pub(super) fn reset_all_recoveries(&mut self) {
+        self.recovery_peers.clear();
+    }
+
+    /// Drops the exchange times of all (vnode, peer) pairs that are not in `pairs`.
+    pub(crate) fn retain_pairs(&mut self, pairs: &BTreeSet<(VnodeId, NodeId)>) {
+        self.last_equal_at.retain(|pair, _| pairs.contains(pair));
+        self.exchanged_with_intact_at
+            .retain(|pair, _| pairs.contains(pair));
+    }
+
+    /// Drops the missed-write times of all vnodes that are not in `sorted_vnodes`.
+    pub(crate) fn retain_vnodes(&mut self, sorted_vnodes: &[VnodeId]) {
+        self.missed_writes_at
+            .retain(|vnode, _| sorted_vnodes.binary_search(vnode).is_ok());
+    }
+}

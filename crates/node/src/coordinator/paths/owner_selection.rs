@@ -1,0 +1,73 @@
+//! Ranks the replicas of a vnode as candidates for write ownership.
+
+use quorate_ring::NodeId;
+
+use crate::cluster::clocks::ClockState;
+use crate::cluster::target::KeyTarget;
+use crate::context::NodeContext;
+use crate::context::lifecycle::permission_to_coordinate;
+use crate::coordinator::locality::Locality;
+
+/// The reachable replicas that can be the owner, best first.
+pub(super) fn candidates(cx: &NodeContext, target: &KeyTarget, locality: Locality) -> Vec<NodeId> {
+    let criteria = OwnerSelectionCriteria {
+        is_self_eligible: is_eligible(cx, target),
+        needs_regional_quorum: true,
+    };
+    criteria.rank(cx, target, locality)
+}
+
+/// Whether this node can serve as the owner. A slow disk does not disqualify it: only some
+/// writes are rejected then, so ownership would flap.
+pub(super) fn is_eligible(cx: &NodeContext, target: &KeyTarget) -> bool {
+    cx.may(permission_to_coordinate(target.id))
+        && cx.replica.is_complete(target.vnode)
+        && (!target.policy.values.owner_needs_accurate_clock()
+            || cx.clock_state() == ClockState::Synchronized)
+}
+
+/// The path-specific inputs to owner selection.
+pub(super) struct OwnerSelectionCriteria {
+    /// If false, this node ranks itself behind the other replicas of equal health.
+    pub(super) is_self_eligible: bool,
+    /// Whether to avoid regions in which degraded replicas leave no working majority.
+    pub(super) needs_regional_quorum: bool,
+}
+
+impl OwnerSelectionCriteria {
+    /// The reachable replicas in preference list order, so that all nodes choose the same owner.
+    /// Stopping and degraded nodes come last.
+    pub(super) fn rank(
+        &self,
+        cx: &NodeContext,
+        target: &KeyTarget,
+        locality: Locality,
+    ) -> Vec<NodeId> {
+        let me = cx.config.me;
+        let replicas = &locality.replicas(cx, target).copied().collect::<Vec<_>>();
+        let degraded: Vec<_> = replicas
+            .iter()
+            .filter(|replica| cx.is_degraded(replica.node, replicas))
+            .collect();
+        let lacks_regional_quorum = |node: NodeId| {
+            degraded.iter().any(|replica| {
+                replica.region == target.policy.placement.region_of(node)
+                    && !cx.has_working_majority(replica.region, replicas)
+            })
+        };
+        let mut nodes: Vec<_> = replicas
+            .iter()
+            .map(|replica| replica.node)
+            .filter(|node| *node == me || cx.is_up(*node))
+            .collect();
+        nodes.sort_by_key(|&node| {
+            (
+                cx.is_stopping(node),
+                self.needs_regional_quorum && lacks_regional_quorum(node),
+                degraded.iter().any(|replica| replica.node == node),
+                node == me && !self.is_self_eligible,
+            )
+        });
+        nodes
+    }
+}
