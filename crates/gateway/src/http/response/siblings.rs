@@ -217,8 +217,8 @@ fn multipart_body(siblings: Vec<LiveValue>, boundary: &str) -> SegmentedBody {
         insert_expires(&mut headers, sibling.expires_ms);
         for (name, value) in &headers {
             // All header values were built from text above. `HeaderValue` rejects characters that
-            // could end the line.
-            if let Ok(value) = value.to_str() {
+            // could end the line. Its `to_str` accepts only ASCII, but metadata may be any UTF-8.
+            if let Ok(value) = std::str::from_utf8(value.as_bytes()) {
                 framing.push_str(&format!("{name}: {value}\r\n"));
             }
         }
@@ -284,6 +284,14 @@ mod tests {
                  \"meta\":{\"b\":\"2\",\"a\":\"\\\"1\\\"\"},\"dot\":\"b:2\"}]}"
             )
         );
+    }
+
+    #[test]
+    fn multipart_keeps_non_ascii_metadata() {
+        let mut sibling = live_value("a:1", "one", None);
+        sibling.value.meta = vec![("author".to_owned(), "Zoë".to_owned())];
+        let document = text(multipart_body(vec![sibling], "xyz"));
+        assert!(document.contains("-author: Zoë\r\n"), "{document}");
     }
 
     #[test]
