@@ -7,7 +7,8 @@ use crate::world::{REPLICAS, World};
 impl World {
     /// A read hears these replicas, and sends a repair to `target`, which is one of them. The
     /// repair has the values and tombstones that the target lacks. A value of a self-contained
-    /// reply comes with all tombstones of that reply. This is `Record::read_repair_for` in the product.
+    /// reply comes with all tombstones of that reply. This is `Record::read_repair_for` in the
+    /// product.
     ///
     /// Returns whether the read sends a repair. It does so only if the replicas are intact and show
     /// different values, and if the target lacks something.
